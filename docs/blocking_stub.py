@@ -16,7 +16,7 @@ from importlib import import_module
 from pathlib import Path
 
 from microos._base.exports import PUBLIC_MODULES
-from microos._base.handle import Handle
+from microos._execution.handle import Handle
 
 ROOT = Path(__file__).parents[1]
 

@@ -17,11 +17,11 @@ from operator import attrgetter
 from typing import Any, cast
 
 from microos._base.exports import dir_of_exports
+from microos._execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd
+from microos._execution.portal.node_thread import NodeThread
+from microos._execution.portal.proxy import OnEntered, RunningBlock
 from microos._node.node import Node, current_node
 from microos._node.open import opener
-from microos._portal.event_loop import AsyncioBlock, AsyncioFrontEnd
-from microos._portal.node_thread import NodeThread
-from microos._portal.proxy import OnEntered, RunningBlock
 from microos.service._service import Service
 from microos.settings import Settings
 

@@ -22,14 +22,14 @@ from operator import attrgetter
 from typing import Any
 
 from microos._base.exports import PUBLIC_MODULES, dir_of_exports
-from microos._base.handle import Handle
+from microos._execution.current_node import hosting_node, lazy_nodes
+from microos._execution.handle import Handle
+from microos._execution.portal.node_thread import NodeThread
+from microos._execution.portal.proxy import OnEntered, RunningBlock, handle_of
+from microos._execution.portal.threads import ThreadBlock
 from microos._node import node as _node
 from microos._node.node import Node
 from microos._node.open import opener
-from microos._portal.node_thread import NodeThread
-from microos._portal.proxy import OnEntered, RunningBlock, handle_of
-from microos._portal.threads import ThreadBlock
-from microos.service._current import hosting_node, lazy_nodes
 from microos.service._service import Service
 from microos.settings import Settings
 
@@ -193,7 +193,7 @@ class LazyNode:
 
     def _opened(self) -> Any:
         """Return the node, opening it first if necessary."""
-        host = handle_of(hosting_node()) if self._node is None else None
+        host = handle_of(hosting_node.get()) if self._node is None else None
         if host is not None and self._services and self._services[0] in host._services:
             return host._for_threads  # The node's own code is running while it opens or closes.
         known = self._failure

@@ -16,8 +16,8 @@ from hypothesis import settings
 
 from microos import log
 from microos._base.platform import raise_descriptor_limit
+from microos._execution.current_node import lazy_nodes, nodes
 from microos.log import _output as output
-from microos.service._current import lazy_nodes, nodes
 from tests.servers.caches import CACHES, cache_url
 from tests.servers.databases import DATABASES, running
 from tests.servers.kafka import KafkaServer, running_kafka

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from microos._execution.portal.proxy import handle_of
 from microos._net.data_connection import DataConnection
-from microos._portal.proxy import handle_of
 
 
 def data_connections(node: Any) -> list[DataConnection]:

@@ -16,11 +16,11 @@ from microos import Settings
 from microos._base import limits
 from microos._base.duration import DerivedTimeouts
 from microos._cluster.admission.admission import REMOVE_AFTER
-from microos._cluster.consensus.driver import ANNOUNCE_DELAY
-from microos._cluster.consensus.feed import PROBE_AGE
-from microos._cluster.consensus.observer import PROBE_INTERVAL
+from microos._cluster.consensus.client.group import PROBE_INTERVAL
+from microos._cluster.consensus.feed.protocol import PROBE_AGE
+from microos._cluster.consensus.feed.streamer import BATCH_INTERVAL
+from microos._cluster.consensus.member.driver import ANNOUNCE_DELAY
 from microos._cluster.consensus.quorum_probe import PROBE_TIMEOUT
-from microos._cluster.consensus.streamer import BATCH_INTERVAL
 from microos._cluster.shutdown.handover import REPORT_INTERVAL
 from microos.event._replication import UNREACHABLE_AFTER
 from microos.event._subscriber import COMMIT_INTERVAL

@@ -25,8 +25,8 @@ EXEMPT = {
     "_cluster/workers/siblings.py": ("*", "real processes and file locks"),
     "_cluster/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
     "settings.py": ("load", "reads files and the environment, once, before a node opens"),
-    "service/_current.py": ("nodes", "the open nodes of the process, for `current_node()` alone"),
-    "_node/cached.py": (
+    "_execution/current_node.py": ("nodes", "the open nodes, for `current_node()` alone"),
+    "kv/_cached.py": (
         "_namespace_of",
         "a random key suffix for closures that must not share results",
     ),
@@ -38,11 +38,12 @@ EXEMPT = {
     "ring/placement.py": ("_slot_names _slot_order", "caches constant tables"),
     "_base/platform.py": ("*", "the real operating system"),
     "_base/forks.py": ("*", "real processes"),
-    "_portal/": ("*", "real threads; the simulator has its own adapters"),
-    "_cluster/data_path/event_loop.py": (
+    "_execution/portal/": ("*", "real threads; the simulator has its own adapters"),
+    "_execution/asyncio_scheduler.py": (
         "*",
         "asyncio's loop; the simulator uses a trio scheduler",
     ),
+    "_execution/blocking_scheduler.py": ("*", "real threads and sockets"),
     "_cluster/data_path/threads.py": ("*", "real threads and sockets"),
     "aio.py": ("*", "asyncio applications"),
     "blocking.py": ("*", "threaded applications"),
@@ -86,7 +87,7 @@ EXEMPT = {
     "metrics/_otlp.py": ("*", "a real collector"),
     "_values/": ("*", "converts application values, which include times and UUIDs"),
     "db/_table.py": ("*", "decides which types, such as times and UUIDs, can be indexed"),
-    "_base/handle.py": ("*", "tells the threads of an application apart"),
+    "_execution/handle.py": ("*", "tells the threads of an application apart"),
     "config/_typed.py": ("*", "converts durations"),
     "_telemetry/identity.py": (
         "identity",

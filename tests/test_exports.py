@@ -25,7 +25,7 @@ import pytest
 
 import microos
 from microos._base.exports import INTEGRATIONS
-from microos._base.handle import Handle
+from microos._execution.handle import Handle
 from microos.blocking import LazyNode
 from microos.router import SelectedInstance
 from microos.service import Remote, RemoteStream
@@ -310,7 +310,7 @@ RARE = {
         "microos._admin.registry",
     ),
     *("microos.db._service", "microos.event._redis"),
-    *("microos._portal.blocked_loop", "microos.trace._export", "microos.kv._near_cache"),
+    *("microos._execution.portal.blocked_loop", "microos.trace._export", "microos.kv._near_cache"),
 }
 """Modules that few nodes need. They are imported at their first use."""
 

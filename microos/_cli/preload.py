@@ -10,8 +10,8 @@ from importlib import import_module
 
 MODULES = """
     microos._cli.dev microos._node.open microos.aio microos.blocking
-    microos._cluster.consensus.group microos._cluster.consensus.streamer
-    microos._cluster.data_path.event_loop microos._cluster.formation.bootstrap
+    microos._cluster.consensus.member.group microos._cluster.consensus.feed.streamer
+    microos._execution.asyncio_scheduler microos._cluster.formation.bootstrap
     microos._cluster.workers.siblings microos.monitor._platform_events
     microos.auth._auth microos.db._databases microos.event._events microos.event._log
     microos.kv._kv microos.ring.core microos.task._tasks microos.task._inspector

@@ -258,7 +258,7 @@ def _run_with_asyncio(
 
     import trio
 
-    from microos._portal.event_loop import AsyncioFrontEnd
+    from microos._execution.portal.event_loop import AsyncioFrontEnd
 
     outcome = Future[int]()
 

@@ -30,10 +30,10 @@ import trio
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.clock import Clock
-from microos._base.handle import run_inline
 from microos._base.types import RandomSource
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.statistics import QueueStatistics
+from microos._execution.handle import run_inline
 from microos.errors import (
     ConflictError,
     RejectedError,

@@ -157,7 +157,7 @@ class Kernel:
         # A new leader may use a different primary secret, which requires re-encryption.
         self.telemetry.subscribe(BecameLeader, self.reencryption.start)
         if not self.local.never_holds_log:
-            from microos._cluster.consensus.leader_watch import LeaderWatch
+            from microos._cluster.consensus.member.leader_watch import LeaderWatch
 
             watch = LeaderWatch(
                 self.local, self.tasks, self.transport.links, self.members, self.log

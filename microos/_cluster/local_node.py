@@ -23,7 +23,7 @@ from microos._cluster.admission.credentials import (
     OpenKeyStore,
     obtain_credentials,
 )
-from microos._cluster.consensus.files import NodeFiles, OpenLog
+from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
 from microos._cluster.diagnostics import UserCredentialNotStored
 from microos._cluster.port import bind
 from microos._cluster.runtime import Runtime

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 import trio
 
 from microos._base.clock import next_second
+from microos._cluster.consensus.client.group import ClientGroup
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.diagnostics import AwaitingData, DiskFull, DiskWritable, NodeNotReady
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode

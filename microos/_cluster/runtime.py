@@ -20,12 +20,12 @@ import msgspec
 import trio
 
 from microos._base.clock import Clock, SystemClock
-from microos._base.handle import run_inline
 from microos._base.platform import raise_descriptor_limit
 from microos._base.types import RandomSource
+from microos._execution.handle import run_inline
+from microos._execution.portal.activity import LoopMonitor
 from microos._net.network import Network
 from microos._net.system import SystemNetwork
-from microos._portal.activity import LoopMonitor
 from microos._security.user_credential import UserCredential
 from microos._storage.disk import Disk
 

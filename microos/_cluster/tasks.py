@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from microos._cluster.runtime import Runtime
-from microos._portal.portal import Portal
+from microos._execution.portal.portal import Portal
 
 
 class NodeTasks:

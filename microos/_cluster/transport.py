@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 from microos._base import limits
 from microos._base.duration import DerivedTimeouts
 from microos._base.hashing import label_hash
-from microos._base.scheduler import TrioScheduler
 from microos._base.types import (
     Address,
     BootId,
@@ -33,6 +32,7 @@ from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
+from microos._execution.scheduler import TrioScheduler
 from microos._net.diagnostics import (
     DialFailed,
     DialResult,

@@ -28,8 +28,8 @@ import trio
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import next_second
-from microos._base.scheduler import Scheduler, TrioScheduler
 from microos._base.types import NodeId
+from microos._execution.scheduler import Scheduler, TrioScheduler
 from microos._net import wire
 from microos._net.handshake import (
     Bye,

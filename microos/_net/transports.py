@@ -9,7 +9,7 @@ from typing import Protocol, cast
 
 import trio
 
-from microos._base.scheduler import TrioScheduler
+from microos._execution.scheduler import TrioScheduler
 from microos._net.network import Buffer, ByteStream, PollableStream
 
 

@@ -22,11 +22,12 @@ from microos._base import limits
 from microos._base.exceptions import mark_as_request_error, unwrap_group
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
-from microos._portal.proxy import handle_of
+from microos._execution.current_node import hosting_node
+from microos._execution.portal.proxy import handle_of
 from microos._telemetry.log_record import safe_str
 from microos.errors import UnavailableError
 from microos.rpc.messages import HandlerResponse
-from microos.service._current import Resource, set_hosting_node
+from microos.service._current import Resource
 from microos.service._serving import HandlerRunner
 
 SHUTDOWN_TIMEOUT_MIN = 5.0
@@ -144,7 +145,7 @@ class _RunningHook:
         await self._resumed.wait()
 
     async def _supervise(self) -> None:
-        set_hosting_node(self._node)
+        hosting_node.set(self._node)
         try:
             with self._scope:
                 await self._run()

@@ -28,17 +28,18 @@ from microos._admin.connections import ControlConnections
 from microos._admin.node_service import node_service
 from microos._base import limits
 from microos._base.arguments import require_seconds
-from microos._base.handle import Handle, any_thread, current_front_end, in_caller, in_node
-from microos._base.scheduler import Scheduler, TaskScheduler
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
+from microos._execution import current_node as current
+from microos._execution.handle import Handle, any_thread, current_front_end, in_caller, in_node
+from microos._execution.portal.portal import Portal
+from microos._execution.portal.proxy import Adapter, SameLoopAdapter
+from microos._execution.portal.threads import BlockingFrontEnd
+from microos._execution.scheduler import Scheduler, TaskScheduler
 from microos._node.deferred import deferred
 from microos._node.service_host import ServiceHost
-from microos._portal.portal import Portal
-from microos._portal.proxy import Adapter, SameLoopAdapter
-from microos._portal.threads import BlockingFrontEnd
 from microos._security.access import ADMIN
 from microos._values import UNTYPED, Codec, codec_of
 from microos.auth._driver import AuthDriver
@@ -58,7 +59,6 @@ from microos.router._middleware import filter_middleware
 from microos.router._router import Router
 from microos.router._routes import Routes
 from microos.router._selection import Fallback, InstanceSelector
-from microos.service import _current as current
 from microos.service._endpoint import BoundContract, JsonContract, TypedContract
 from microos.service._remote import (
     OPTION_NAMES,
@@ -284,7 +284,7 @@ class Node(Handle):
         if loop is None or not getattr(adapter, "has_data_path", False):
             is_simulated = kernel.paths.loop is not None
             return HandlerRunner(adapter, self._for_application) if is_simulated else None
-        from microos._cluster.data_path.event_loop import AsyncioScheduler
+        from microos._execution.asyncio_scheduler import AsyncioScheduler
 
         scheduler = AsyncioScheduler(loop, self._portal, kernel.runtime.clock)
         kernel.paths.open_in_loop(scheduler).calls.handlers.workers = scheduler

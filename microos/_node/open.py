@@ -31,17 +31,18 @@ from microos._base.clock import SystemClock
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.types import DEFAULT_NODE, Address
 from microos._cluster.admission.credentials import FILE, OpenKeyStore
-from microos._cluster.consensus.files import read_member_file
+from microos._cluster.consensus.disk.files import read_member_file
 from microos._cluster.diagnostics import NoLocalSocket
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
 from microos._cluster.port import avoid_seed_port, choose_host
 from microos._cluster.runtime import Runtime, system
+from microos._execution import current_node as current
+from microos._execution.portal.node_thread import check_system
+from microos._execution.portal.proxy import handle_of
 from microos._net.network import StreamListener
 from microos._net.system import LocalListener
 from microos._node.node import AdapterFactory, Node, same_loop_adapter
-from microos._portal.node_thread import check_system
-from microos._portal.proxy import handle_of
 from microos._security.access import POLICY_LOAD_TIMEOUT
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.identity import identify
@@ -57,7 +58,6 @@ from microos.errors import (
 )
 from microos.gossip.diagnostics import MemberReaped
 from microos.log._output import log_node_event
-from microos.service import _current as current
 from microos.service._service import Service
 from microos.service._types import is_async
 from microos.settings import Settings
@@ -312,7 +312,7 @@ async def _open_system(  # det: closed by its own `async with`
                 if is_async(endpoint.handler)
             }
             if handlers and node._for_application is node:
-                from microos._portal.blocked_loop import BlockedLoopDetector
+                from microos._execution.portal.blocked_loop import BlockedLoopDetector
 
                 node._kernel.tasks.spawn(BlockedLoopDetector(handlers, runtime.observe).run)
             if sharing is not None:

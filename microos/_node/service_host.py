@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
-from microos._portal.proxy import adapt_middleware
+from microos._execution.portal.proxy import adapt_middleware
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.errors import RejectedError

@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from microos._base.arguments import require_str
-from microos._base.handle import Handle, any_thread
-from microos._cluster.consensus.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.relay import RelayedOperation
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle, any_thread
 from microos._security.access import ADMIN, SCOPE, check_scope_name
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver

@@ -7,7 +7,7 @@
 Accounts and public keys are replicated to every node, so any node can issue and verify tokens
 locally. Only logins, revocations and changes to accounts or rules go through the Raft log. Clients
 that joined with a token hold no secrets, and relay what needs one to a member
-(`_cluster/consensus/relay.py`).
+(`_cluster/consensus/ask_member/relay.py`).
 
 If a service is configured with a service account (`auth.client_id`), its token is renewed
 automatically, and outgoing calls carry a copy that only this node can use. Calls made on behalf of
@@ -20,9 +20,9 @@ from collections.abc import Collection
 from typing import Any
 
 from microos._base.arguments import require_seconds, require_str
-from microos._base.handle import Handle, any_thread
-from microos._cluster.consensus.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.relay import RelayedOperation
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle, any_thread
 from microos._security.access import ADMIN, ADMIN_READ, Identity
 from microos._security.audit import AuditRecord, newest_first
 from microos.auth import _tokens as tokens

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from microos._base.arguments import require_count, require_seconds
-from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle, any_thread
 from microos._security.access import ADMIN
 from microos._security.keyring import format_key
 from microos.auth._accounts import require_list

@@ -12,8 +12,8 @@ from contextlib import suppress
 
 import trio
 
-from microos._base.handle import Handle
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle
 from microos._security.access import Actor, on_behalf_of
 from microos.auth import _tokens as tokens
 from microos.auth._issuer import TokenIssuer

@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._cluster.consensus.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.relay import RelayedOperation
 from microos._cluster.diagnostics import ClusterEstablished
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity, TokenRecipient, current_client, on_behalf_of

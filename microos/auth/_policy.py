@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle, any_thread
 from microos._security.access import (
     ADMIN,
     ANY_ACCOUNT,

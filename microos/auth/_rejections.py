@@ -15,7 +15,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import registered_id
-from microos._cluster.consensus.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.relay import RelayedOperation
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor, on_behalf_of
 from microos.auth._log import TIMEOUT, AuthLog

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos._base.watch import Watch
+    from microos._execution.watch import Watch
     from microos._security.audit import AuditRecord
     from microos.config._config import Config, ConfigItem, ConfigVersion
     from microos.config._layers import ConfigLayer, ConfigSource

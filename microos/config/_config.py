@@ -20,7 +20,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from microos._base.arguments import require_seconds
-from microos._base.handle import (
+from microos._base.hlc import to_unix_time
+from microos._cluster.kernel import Kernel
+from microos._execution.handle import (
     Executor,
     Handle,
     any_thread,
@@ -29,9 +31,7 @@ from microos._base.handle import (
     in_node_now,
     run_inline,
 )
-from microos._base.hlc import to_unix_time
-from microos._base.watch import Watch
-from microos._cluster.kernel import Kernel
+from microos._execution.watch import Watch
 from microos._security.audit import AuditRecord
 from microos._values import UNTYPED, storage_codec_of
 from microos.config._documents import TIMEOUT

@@ -46,7 +46,7 @@ from microos.config._secrets import (
 from microos.errors import ConflictError, RejectedError
 
 if TYPE_CHECKING:
-    from microos._cluster.consensus.queries import MemberQuery
+    from microos._cluster.consensus.ask_member.queries import MemberQuery
 
 TIMEOUT = 5.0
 """The default number of seconds to wait for a change to be committed."""
@@ -267,7 +267,9 @@ class ClusterDocuments:
     @cached_property
     def _encryption(self) -> MemberQuery[_EncryptRequest, bytes]:
         """The endpoint at which members encrypt the secrets of untrusted clients."""
-        from microos._cluster.consensus.queries import MemberQuery  # Few clients need it.
+        from microos._cluster.consensus.ask_member.queries import (
+            MemberQuery,  # Few clients need it.
+        )
 
         def authorize(request: _EncryptRequest) -> None:
             self.require_write(request.namespace, parse_path(request.path)[0])

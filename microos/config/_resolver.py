@@ -15,9 +15,9 @@ import trio
 
 from microos._base import limits
 from microos._base.urls import redact_url
-from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
+from microos._execution.watch import Watch, WatchRegistry
 from microos._values import UNTYPED, Codec
 from microos.config._documents import ClusterDocuments
 from microos.config._layers import (

@@ -13,7 +13,12 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_seconds
 from microos._base.codec import Decoder, encode, encode_in_order, type_name
-from microos._base.handle import (
+from microos._base.types import NodeId, is_untrusted
+from microos._cluster.calls.broadcast import scatter_gather
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.combiner import UpdateCombiner
+from microos._cluster.kernel import Kernel
+from microos._execution.handle import (
     Executor,
     Handle,
     any_thread,
@@ -22,12 +27,7 @@ from microos._base.handle import (
     in_node,
     run_inline,
 )
-from microos._base.types import NodeId, is_untrusted
-from microos._base.watch import Watch
-from microos._cluster.calls.broadcast import scatter_gather
-from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.combiner import UpdateCombiner
-from microos._cluster.kernel import Kernel
+from microos._execution.watch import Watch
 from microos._security.access import on_behalf_of
 from microos._values import Codec, InvalidValueError, storage_codec_of
 from microos.config._access import document_resource
@@ -47,7 +47,7 @@ from microos.errors import RejectedError
 from microos.gossip.members import GossipMember
 
 if TYPE_CHECKING:
-    from microos._cluster.consensus.queries import MemberQuery
+    from microos._cluster.consensus.ask_member.queries import MemberQuery
 
 T = TypeVar("T")
 
@@ -376,7 +376,9 @@ class DeclaredValues:
     @cached_property
     def _proposals(self) -> MemberQuery[_Proposal, _Verdict]:
         """The endpoint at which a member runs `check` for an untrusted client."""
-        from microos._cluster.consensus.queries import MemberQuery  # Few clients need it.
+        from microos._cluster.consensus.ask_member.queries import (
+            MemberQuery,  # Few clients need it.
+        )
 
         def authorize(proposal: _Proposal) -> None:
             self._kernel.access.require("config.read", document_resource(DEFAULT, proposal[0]))

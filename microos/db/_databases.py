@@ -20,8 +20,8 @@ import msgspec
 
 from microos._base.arguments import require_count, require_str
 from microos._base.codec import Decoder, encode
-from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle, any_thread, in_caller, in_node
 from microos._security.access import acting_as, actor
 from microos.config._config import Config
 from microos.db._backend import FieldKind, url_text

@@ -16,7 +16,7 @@ from microos._base.callbacks import in_context
 from microos._base.hashing import xxh3
 from microos._cluster.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._cluster.kernel import Kernel
-from microos._portal.activity import activity_context
+from microos._execution.portal.activity import activity_context
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
 from microos.db._sql_connections import SQLConnections, sa
 from microos.db._workers import DatabaseThreadPool

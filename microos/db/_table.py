@@ -22,7 +22,7 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, type_name
-from microos._base.handle import Handle, any_thread, in_caller
+from microos._execution.handle import Handle, any_thread, in_caller
 from microos._values import UNTYPED, Codec, InvalidValueError, storage_codec_of
 from microos._values.shapes import Shape, members_of
 from microos.db._backend import NEVER, FieldKind, StoredRow

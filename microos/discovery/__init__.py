@@ -6,7 +6,7 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos._base.types import Address, BootId, Incarnation, NodeId
-    from microos._base.watch import Watch
+    from microos._execution.watch import Watch
     from microos.discovery._discovery import (
         Discovery,
         Heartbeat,

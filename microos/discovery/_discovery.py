@@ -20,14 +20,14 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
-from microos._base.handle import Handle, any_thread
-from microos._base.iterator import ClosableIterator, Release
 from microos._base.types import Address
-from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import Health, HealthAdvert, health_of
 from microos._cluster.membership.ring_membership import advert_of
 from microos._cluster.statistics import QueueStatistics
+from microos._execution.handle import Handle, any_thread
+from microos._execution.iterator import ClosableIterator, Release
+from microos._execution.watch import Watch, WatchRegistry
 from microos._security.access import AccessDenied
 from microos.discovery._record import ServiceRecord, Subscription, decode_record, is_internal
 from microos.discovery._self_preservation import SelfPreservation

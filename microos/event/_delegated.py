@@ -18,7 +18,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._cluster.consensus.queries import MemberQuery
+from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos.errors import RejectedError
 from microos.event._chunk import EventFilter

@@ -21,8 +21,8 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.exceptions import MultiStepChange
-from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle, any_thread
 from microos._values import UNTYPED
 from microos.errors import RejectedError, UnavailableError
 from microos.event._chunk import EventFilter

@@ -27,7 +27,7 @@ from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.codec import Decoder
 from microos._base.exceptions import MultiStepChange
-from microos._cluster.consensus.queries import MemberQuery
+from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
 from microos._telemetry.metric_registry import MetricFamily, Sample

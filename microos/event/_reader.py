@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TypeVar
 
-from microos._base.handle import in_caller, in_node, in_node_now
-from microos._base.iterator import ClosableIterator, Release
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import in_caller, in_node, in_node_now
+from microos._execution.iterator import ClosableIterator, Release
 from microos._security.access import actor
 from microos._values import Codec
 from microos.errors import RejectedError, UnavailableError, UncertainError

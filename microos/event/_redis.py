@@ -25,8 +25,8 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.scheduler import Scheduler, Waiter
 from microos._cluster.kernel import Kernel
+from microos._execution.scheduler import Scheduler, Waiter
 from microos.errors import (
     MicroosError,
     RejectedError,

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos._base.scheduler import Scheduler
+from microos._execution.scheduler import Scheduler
 from microos.event._chunk import EventFilter
 from microos.event._machine import PublishResult, Retention, SetRetention
 from microos.event._record import EventRecord, StoredEvent

@@ -41,9 +41,9 @@ from microos._base.codec import encode
 from microos._base.task_pool import TaskPool
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import NO_METADATA, IncomingCall
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
-from microos._portal.activity import Activity
+from microos._execution.portal.activity import Activity
 from microos._telemetry.metric import Counter
 from microos._telemetry.span import EVENT_ID
 from microos.errors import (

@@ -8,8 +8,8 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from microos._base.arguments import require_count, require_seconds, require_str
-from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._cluster.data_path.calls import DataPath
+from microos._execution.handle import Handle, any_thread, in_caller, in_node
 from microos._telemetry.span import EVENT_ID
 from microos._values import Codec, codec_of
 from microos._values.times import Duration, Instant

@@ -36,13 +36,13 @@ import trio
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.codec import ENCODE_ERRORS, Decoder, encode, type_name
-from microos._base.handle import in_caller, in_node, in_node_now
-from microos._base.iterator import ClosableIterator, Release
 from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import in_caller, in_node, in_node_now
+from microos._execution.iterator import ClosableIterator, Release
 from microos._security.access import on_behalf_of
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import is_in_trace

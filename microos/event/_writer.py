@@ -12,9 +12,9 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.codec import DECODE_ERRORS, encode
-from microos._base.handle import context_for_node
-from microos._base.scheduler import Scheduler
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import context_for_node
+from microos._execution.scheduler import Scheduler
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span import EVENT_ID
 from microos._values import UNTYPED, Codec

@@ -43,8 +43,8 @@ from microos import blocking
 from microos._admin.registry import operations
 from microos._base.limits import KIB, MIB
 from microos._base.networks import client_of
+from microos._execution.portal.proxy import handle_of
 from microos._node.node import Node
-from microos._portal.proxy import handle_of
 from microos._security.web_request import peer_of
 from microos._telemetry.span_recorder import current_span, internal_work
 from microos.errors import (

@@ -13,6 +13,7 @@ from http import HTTPStatus
 from typing import Any
 
 from microos import blocking
+from microos._execution.current_node import lazy_nodes, nodes
 from microos._values import InvalidValueError
 from microos.errors import (
     LimitError,
@@ -22,7 +23,6 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.http._responses import STATUSES, RawResponse, classify, encode, retry_headers
-from microos.service._current import lazy_nodes, nodes
 from microos.trace._web import _record_handled_exception
 
 logger = logging.getLogger("microos.http")

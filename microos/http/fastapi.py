@@ -7,8 +7,8 @@ from typing import Annotated
 from microos import blocking
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
+from microos._execution.portal.proxy import handle_of
 from microos._node.node import Node, current_node
-from microos._portal.proxy import handle_of
 
 try:
     from fastapi import Depends

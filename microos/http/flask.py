@@ -9,9 +9,9 @@ from typing import Any
 from microos import blocking
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
+from microos._execution.current_node import nodes, using_node
 from microos.errors import MicroosError
 from microos.http._frameworks import open_if_available, public_response
-from microos.service._current import nodes, using_node
 from microos.service._service import Service
 from microos.trace._web import WsgiTracingMiddleware
 

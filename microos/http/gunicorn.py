@@ -10,8 +10,8 @@ from __future__ import annotations
 import sys
 
 from microos._base.exports import dir_of_exports
+from microos._execution.current_node import lazy_nodes, nodes
 from microos.http._frameworks import open_if_available, process_node
-from microos.service._current import lazy_nodes, nodes
 
 __all__ = ["post_worker_init"]
 __dir__ = dir_of_exports(globals())

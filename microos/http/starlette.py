@@ -20,10 +20,10 @@ import trio
 from microos import aio
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
+from microos._execution.current_node import using_node
 from microos._node.open import open as open_under_trio
 from microos.errors import MicroosError
 from microos.http._frameworks import public_response
-from microos.service._current import using_node
 from microos.service._service import Service
 from microos.trace._web import AsgiTracingMiddleware
 

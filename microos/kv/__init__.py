@@ -6,8 +6,8 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos._base.types import Version
-    from microos._node.cached import CacheDecorator, CachedFunction
     from microos.kv._bucket import Bucket, ConsistencyLevel, Item
+    from microos.kv._cached import CacheDecorator, CachedFunction
     from microos.kv._durable import DurableUsage
     from microos.kv._iterators import KeyWatch, Scan
     from microos.kv._kv import Kv, KvStatistics

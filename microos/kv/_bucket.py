@@ -29,7 +29,8 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import type_name
-from microos._base.handle import (
+from microos._base.types import Version
+from microos._execution.handle import (
     Executor,
     Handle,
     any_thread,
@@ -38,7 +39,6 @@ from microos._base.handle import (
     in_node,
     run_inline,
 )
-from microos._base.types import Version
 from microos._security.access import RESERVED_PREFIXES, Authorizer
 from microos._values import Codec, InvalidValueError, storage_codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UncertainError

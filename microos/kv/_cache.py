@@ -34,9 +34,9 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 import trio
 
-from microos._base.handle import in_caller, in_node
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import in_caller, in_node
 from microos.errors import ConflictError, LimitError, MicroosError, RejectedError, UnauthorizedError
 from microos.kv._bucket import Bucket, Item
 

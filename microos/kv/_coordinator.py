@@ -22,11 +22,11 @@ from functools import partial
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
-from microos._base.scheduler import Waiter
 from microos._base.types import NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.calls.driver import BATCH_THRESHOLD, CallDriver
 from microos._cluster.calls.outgoing import Outcome
+from microos._execution.scheduler import Waiter
 from microos._security.access import on_behalf_of
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import SpanRecorder

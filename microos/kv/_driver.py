@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.alarm import Alarm
 from microos._base.codec import encode
-from microos._base.handle import in_node
 from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.combiner import UpdateCombiner
@@ -29,6 +28,7 @@ from microos._cluster.data_path.calls import DataPath
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import QueueStatistics, names_of
+from microos._execution.handle import in_node
 from microos._telemetry.durations import SpanDurations
 from microos.errors import (
     NoQuorumError,

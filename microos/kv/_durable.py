@@ -1,7 +1,7 @@
 """Connects the durable bucket state machines (`_durable_machine.py`) to a node.
 
     write   ─▶ command on the Raft log, applied exactly once
-    read    ─▶ query, on this node or on a member (`_cluster/consensus/queries.py`)
+    read    ─▶ query, on this node or on a member (`_cluster/consensus/ask_member/queries.py`)
     update  ─▶ wait for the key's turn at the leader ─▶ compute ─▶ conditional write
     watch   ◀─ one long poll per node, which reports the hashes of the changed keys
     expiry  ─▶ commands that the nodes with a log submit by themselves (`_durable_expiry.py`)
@@ -27,7 +27,7 @@ from microos._base.clock import Clock
 from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
 from microos._base.types import unpack_position
-from microos._cluster.consensus.queries import MemberQuery
+from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._security.access import on_behalf_of

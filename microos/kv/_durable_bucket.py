@@ -9,9 +9,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from microos._base import limits
-from microos._base.handle import Executor
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Executor
 from microos.errors import (
     MicroosError,
     NoQuorumError,

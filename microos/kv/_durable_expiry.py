@@ -18,7 +18,7 @@ from math import inf
 import trio
 
 from microos._base.clock import next_second
-from microos._cluster.consensus.queries import RETRY_DELAY
+from microos._cluster.consensus.ask_member.queries import RETRY_DELAY
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError
 from microos.kv._durable_machine import DurableMachine, DurableTick, DurableWritten

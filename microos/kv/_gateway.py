@@ -24,10 +24,10 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._base.exceptions import public_error_name
-from microos._base.scheduler import Waiter
 from microos._base.types import NodeId, is_untrusted, registered_id, untrusted_node_id
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
+from microos._execution.scheduler import Waiter
 from microos._security.access import on_behalf_of
 from microos.errors import MicroosError, OverloadedError, RemoteProtocolError, UnauthorizedError
 from microos.kv._coordinator import ENDPOINTS, BeginOperation

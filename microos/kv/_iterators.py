@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
 from microos._base.backoff import Backoff
-from microos._base.handle import in_caller, in_node
-from microos._base.iterator import ClosableIterator
+from microos._execution.handle import in_caller, in_node
+from microos._execution.iterator import ClosableIterator
 from microos.errors import RejectedError, UnavailableError
 from microos.ring.entry import (
     HEADER_SIZE,

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 import msgspec
 
 from microos._base.arguments import require_bool, require_seconds
-from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._execution.handle import Handle, any_thread
 from microos.errors import RejectedError
 from microos.gossip.members import MemberState
 from microos.kv._bucket import Bucket, BucketOptions, ConsistencyLevel, is_visible

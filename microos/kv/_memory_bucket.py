@@ -14,10 +14,10 @@ from typing import Any, TypeVar, cast, overload
 
 import trio
 
-from microos._base.handle import Executor, Handle, call_with_front_end
 from microos._base.types import Version
-from microos._portal.proxy import FrontEnd, Proxy, make_proxy
-from microos._portal.threads import ThreadIteratorProxy
+from microos._execution.handle import Executor, Handle, call_with_front_end
+from microos._execution.portal.proxy import FrontEnd, Proxy, make_proxy
+from microos._execution.portal.threads import ThreadIteratorProxy
 from microos.errors import ConflictError
 from microos.kv._bucket import Bucket, BucketOptions, reject_version
 from microos.ring.conditional_write import conflict
@@ -144,7 +144,7 @@ class _BlockingIterator(ThreadIteratorProxy):
 
 
 class _InlineFrontEnd:
-    """Runs a bucket's methods in the calling thread, on behalf of `_portal/proxy.py`."""
+    """Runs a bucket's methods in the calling thread, on behalf of `_execution/portal/proxy.py`."""
 
     def check_process(self) -> None: ...
 

@@ -33,8 +33,8 @@ from math import inf
 from typing import Any, TypeVar
 
 from microos._base import limits, shared_state
-from microos._base.handle import in_caller
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import in_caller
 from microos._telemetry.metric import Counter, Gauge
 from microos.kv._bucket import BucketOptions, ConsistencyLevel, K, _encode_key, values_of
 from microos.kv._ring_bucket import RingBucket

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
 from microos._base import limits
-from microos._base.handle import Executor, in_caller, in_node, run_inline
 from microos._base.types import Version
 from microos._cluster.combiner import CONTENDED
+from microos._execution.handle import Executor, in_caller, in_node, run_inline
 from microos._security.access import RESERVED_PREFIXES, Authorizer
 from microos.errors import MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import (

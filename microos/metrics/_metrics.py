@@ -15,10 +15,10 @@ import msgspec
 
 from microos._base.clock import next_second
 from microos._base.exceptions import error_from_name
-from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
+from microos._execution.handle import Handle
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FAILED, OK
 from microos._telemetry.metric import Histogram

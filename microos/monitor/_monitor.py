@@ -18,11 +18,11 @@ import trio
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, encode
-from microos._base.handle import Handle, any_thread
 from microos._cluster.calls.broadcast import ClusterQuery, ask_member
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health, health_of
+from microos._execution.handle import Handle, any_thread
 from microos._net.diagnostics import LinkUp
 from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process

@@ -24,10 +24,10 @@ from typing import Any
 import msgspec
 
 from microos._base import shared_state
-from microos._base.handle import Executor, run_inline
 from microos._base.types import RandomSource
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
+from microos._execution.handle import Executor, run_inline
 from microos._security.access import Authorizer, actor, acts_for_operator
 from microos._telemetry.durations import FAILED, SpanDurations, outcome_of
 from microos._telemetry.log_record import safe_str

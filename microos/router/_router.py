@@ -16,13 +16,13 @@ from functools import partial
 from typing import Any
 
 from microos._base import limits, shared_state
-from microos._base.handle import Handle, run_inline
 from microos._base.types import is_in_region
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.data_path.calls import DataPath
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import advert_of
-from microos._portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
+from microos._execution.handle import Handle, run_inline
+from microos._execution.portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.errors import LimitError, UnavailableError

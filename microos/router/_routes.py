@@ -28,10 +28,10 @@ import msgspec
 
 from microos._base.arguments import require_str
 from microos._base.codec import encode
-from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import call_all
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle
 from microos.config._config import Config
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState

@@ -1,39 +1,19 @@
-"""Tracks the node, the call and the resources that belong to the running code.
+"""Tracks the call and the resources that belong to the running code."""
 
-    current_node()  1. the node whose handler or web request is running (a context variable)
-                    2. the only open node in this process
-                    3. the only `blocking.lazy` node, which is opened on demand
-                    4. RuntimeError
-
-A context variable isn't enough by itself, because ASGI servers run the lifespan handler and the
-request handlers as sibling tasks, so a request may not see a value that the lifespan handler has
-set (Kludex/uvicorn#1151). `nodes` therefore keeps a process-wide registry of open nodes, which only
-`current_node` reads.
-"""
-
-import os
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from math import inf
 from typing import Any, Generic, TypeVar
-from weakref import WeakKeyDictionary
 
 import msgspec
 
-from microos._portal.proxy import handle_of
-from microos._portal.threads import after_abandoned
+from microos._execution.current_node import hosting_node
+from microos._execution.portal.proxy import handle_of
+from microos._execution.portal.threads import after_abandoned
 from microos._security.access import Identity, _acting, acting_as
 from microos.router._call import HandlerDeadline, current_deadline
 
 T_co = TypeVar("T_co", covariant=True)
-
-nodes: dict[Any, None] = {}
-"""The open nodes, oldest first. Typed as `Any` because `Node` is defined in a higher layer."""
-
-os.register_at_fork(after_in_child=nodes.clear)
-
-lazy_nodes: WeakKeyDictionary[Any, Callable[[Any], Any]] = WeakKeyDictionary()
-"""Maps each `blocking.lazy` node to the function that opens it."""
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -77,13 +57,6 @@ class Call(msgspec.Struct, frozen=True):
 
 
 _call: ContextVar["call_context | None"] = ContextVar("current_call", default=None)
-_node: ContextVar[Any] = ContextVar("current_node", default=None)
-
-
-hosting_node = _node.get
-"""Return the node that is running the current handler or hook, or None."""
-
-set_hosting_node = _node.set
 
 
 class Resource(Generic[T_co]):
@@ -120,7 +93,7 @@ class Resource(Generic[T_co]):
             RuntimeError: If the hook hasn't yielded yet or has finished, or if `node` is needed to
                 choose between several nodes.
         """
-        owner = handle_of(hosting_node() if node is None else node)
+        owner = handle_of(hosting_node.get() if node is None else node)
         values = self._values.copy()  # The nodes' threads add and remove values.
         if owner in values:
             return values[owner]
@@ -156,55 +129,6 @@ def current_call() -> Call:
     return call
 
 
-def current_node() -> Any:
-    """Return the node that is running the current handler, or else the process's only open node.
-
-    If no node is open and exactly one was created with `blocking.lazy`, that node is opened.
-
-    Raises:
-        RuntimeError: If called outside a handler while no node, or more than one, is open.
-    """
-    node = _node.get()
-    if node is not None:
-        return node
-    if not nodes:
-        lazy = list(lazy_nodes.items())
-        if len(lazy) == 1:
-            [(node, open_now)] = lazy
-            return open_now(node)
-        raise RuntimeError(
-            "no node is open in this process; open one with microos.open, microos.aio.open or "
-            "microos.blocking.open, or create exactly one with microos.blocking.lazy"
-        )
-    if len(nodes) > 1:
-        raise RuntimeError("multiple nodes are open in this process; pass the node explicitly")
-    return next(iter(nodes))
-
-
-class using_node:
-    """Makes `node` the current node inside a `with` block, unless it is None."""
-
-    def __init__(self, node: Any) -> None:
-        self._node = node
-
-    def __enter__(self) -> None:
-        self._previous = _node.get()
-        _node.set(self._previous if self._node is None else self._node)
-
-    def __exit__(self, *_: object) -> None:
-        # Test fixtures may end a lifespan in another context, where a token would be invalid.
-        _node.set(self._previous)
-
-
-def register_node(node: Any) -> None:
-    nodes[node] = None
-
-
-def unregister_node(node: Any) -> None:
-    """Remove `node` from the registry of open nodes, if present."""
-    nodes.pop(node, None)
-
-
 class call_context(HandlerDeadline):
     """Sets the current node and call, so that the call's deadline propagates to nested calls.
 
@@ -218,7 +142,7 @@ class call_context(HandlerDeadline):
 
     def __init__(self, node: Any, call: Call) -> None:
         self.call: Call | None = call
-        self._node_token = _node.set(node)
+        self._node_token = hosting_node.set(node)
         self._call_token = _call.set(self)
         self.deadline = call.deadline
         self._deadline_token = current_deadline.set(self)
@@ -237,7 +161,7 @@ class call_context(HandlerDeadline):
         _acting.reset(self._user_token)
         current_deadline.reset(self._deadline_token)
         _call.reset(self._call_token)
-        _node.reset(self._node_token)
+        hosting_node.reset(self._node_token)
 
     def _end(self) -> None:
         self.call = None

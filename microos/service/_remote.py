@@ -25,10 +25,10 @@ import msgspec
 from msgspec import UNSET
 
 from microos._base.arguments import require_seconds, require_str
-from microos._base.handle import Handle, any_thread
+from microos._execution.current_node import current_node
+from microos._execution.handle import Handle, any_thread
 from microos.router._selection import Fallback, InstanceSelector, select
 from microos.service import _types as types
-from microos.service._current import current_node
 from microos.service._endpoint import Endpoint, TypedContract
 from microos.service._stream import Stream
 

@@ -41,12 +41,12 @@ from microos._base.callbacks import do_nothing, in_context
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.exceptions import mark_as_request_error, unwrap_group
-from microos._base.handle import run_inline
-from microos._base.scheduler import Scheduler
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
-from microos._portal.activity import activity_context
-from microos._portal.proxy import Adapter, SameLoopAdapter
+from microos._execution.handle import run_inline
+from microos._execution.portal.activity import activity_context
+from microos._execution.portal.proxy import Adapter, SameLoopAdapter
+from microos._execution.scheduler import Scheduler
 from microos._security.access import LEEWAY, Authorizer, Identity, TokenRecipient
 from microos._telemetry.log_record import describe_error, safe_excerpt
 from microos.errors import (

@@ -18,12 +18,12 @@ from inspect import isasyncgen
 from typing import Any, TypeVar
 
 from microos._base import forks
-from microos._base.handle import in_caller
-from microos._base.iterator import ClosableIterator
-from microos._base.scheduler import BackgroundTask, TaskScheduler, TrioScheduler
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
-from microos._portal.proxy import Adapter
+from microos._execution.handle import in_caller
+from microos._execution.iterator import ClosableIterator
+from microos._execution.portal.proxy import Adapter
+from microos._execution.scheduler import BackgroundTask, TaskScheduler, TrioScheduler
 from microos.errors import RejectedError, RemoteError, UnavailableError, UncertainError
 
 T = TypeVar("T")

@@ -29,7 +29,7 @@ from microos._base.backoff import Backoff
 from microos._base.exceptions import unwrap_group
 from microos._base.types import FencingToken
 from microos._cluster.kernel import Kernel
-from microos._portal.activity import Activity
+from microos._execution.portal.activity import Activity
 from microos._telemetry.log_record import safe_str
 from microos.errors import MicroosError, UnauthorizedError
 

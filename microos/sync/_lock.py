@@ -38,13 +38,13 @@ from microos._base import forks, limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
-from microos._base.handle import Handle, any_thread
 from microos._base.types import FencingToken, SessionId
-from microos._base.watch import Watch, WatchRegistry
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.leases import ShutdownPhase
 from microos._cluster.statistics import QueueStatistics
+from microos._execution.handle import Handle, any_thread
+from microos._execution.watch import Watch, WatchRegistry
 from microos._security.access import AuditContext
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.metric_registry import MetricFamily

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._cluster.consensus.queries import MemberQuery
+from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError

@@ -15,8 +15,8 @@ import trio
 
 from microos._base.codec import Decoder, encode
 from microos._cluster.combiner import UpdateCombiner
-from microos._cluster.consensus.queries import MemberQuery
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.ask_member.queries import MemberQuery
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._security.access import actor

@@ -19,8 +19,8 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import encode
-from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED
 from microos._values.times import Duration, Instant, to_seconds, to_unix_time
 from microos.errors import (

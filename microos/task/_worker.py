@@ -13,7 +13,7 @@ from typing import Any
 
 from microos._base.codec import encode
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import (
     MicroosError,
     RejectedError,

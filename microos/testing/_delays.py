@@ -7,8 +7,8 @@ from math import inf
 from typing import Any, overload
 
 from microos import aio, blocking
+from microos._execution.portal.proxy import handle_of
 from microos._node.node import Node
-from microos._portal.proxy import handle_of
 from microos.event._store import in_batches
 from microos.task._machine import AdvanceTasks, TaskMachine
 from microos.testing._daemons import TIMEOUT

@@ -22,7 +22,6 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
-from microos._base.handle import Handle
 from microos._base.types import NodeId
 from microos._cluster.calls.broadcast import (
     ClusterQuery,
@@ -36,6 +35,7 @@ from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
+from microos._execution.handle import Handle
 from microos._security.access import ADMIN, on_behalf_of
 from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.span import Span, TraceDigest, TraceId, TraceQuery, TraceSummary

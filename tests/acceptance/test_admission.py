@@ -17,9 +17,9 @@ from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, Incarnation, NodeId, parse_address
 from microos._cluster.admission import admission, credentials
 from microos._cluster.admission.credentials import obtain_credentials
-from microos._cluster.consensus import observer as client
-from microos._cluster.consensus.group import MemberGroup
-from microos._cluster.consensus.sessions import SUBMIT
+from microos._cluster.consensus.client import group as client
+from microos._cluster.consensus.member.group import MemberGroup
+from microos._cluster.consensus.sessions.driver import SUBMIT
 from microos._cluster.local_node import open_local_node
 from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
 from microos._net.certificates import CONTROL

@@ -14,11 +14,11 @@ import trio
 
 import microos
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus import streamer
-from microos._cluster.consensus.feed import FeedEntries, FeedSnapshotChunk
-from microos._cluster.consensus.group import MemberGroup
-from microos._cluster.consensus.observer import ClientGroup
-from microos._cluster.consensus.streamer import StateStreamer
+from microos._cluster.consensus.client.group import ClientGroup
+from microos._cluster.consensus.feed import streamer
+from microos._cluster.consensus.feed.protocol import FeedEntries, FeedSnapshotChunk
+from microos._cluster.consensus.feed.streamer import StateStreamer
+from microos._cluster.consensus.member.group import MemberGroup
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.composite import CompositeMachine
 from microos.raft.entry import EntryKind, RaftEntry

@@ -10,9 +10,11 @@ import trio
 
 import microos
 from microos._base.types import NodeId
-from microos._cluster.consensus import driver, observer, streamer
-from microos._cluster.consensus.group import MemberGroup
-from microos._cluster.consensus.streamer import StateStreamer
+from microos._cluster.consensus.client import group as observer
+from microos._cluster.consensus.feed import streamer
+from microos._cluster.consensus.feed.streamer import StateStreamer
+from microos._cluster.consensus.member import driver
+from microos._cluster.consensus.member.group import MemberGroup
 from tests.acceptance.test_client import following
 from tests.sim.scenario import Cluster, run_cluster
 

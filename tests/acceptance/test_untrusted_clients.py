@@ -16,8 +16,8 @@ from microos._base.duration import DerivedTimeouts
 from microos._base.types import BootId, NodeId, registered_id, untrusted_node_id
 from microos._cluster.admission.registry import CreateJoinToken, MemberRegistry
 from microos._cluster.calls.streams import ENDPOINT, INTERNAL_ENDPOINT
-from microos._cluster.consensus.feed import COMMIT, CommitRequest
-from microos._cluster.consensus.sessions import SUBMIT
+from microos._cluster.consensus.feed.protocol import COMMIT, CommitRequest
+from microos._cluster.consensus.sessions.driver import SUBMIT
 from microos._cluster.membership.health import HealthAdvert
 from microos._cluster.membership.roster import AnnounceClient, ClientRoster
 from microos._net.wire import Channel

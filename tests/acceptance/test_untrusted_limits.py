@@ -13,7 +13,7 @@ from microos._base.types import registered_id
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
-from microos._cluster.consensus.feed import FEED, FeedRequest, FeedResponse
+from microos._cluster.consensus.feed.protocol import FEED, FeedRequest, FeedResponse
 from microos._cluster.membership.health import HealthAdvert, health_of
 from microos._cluster.membership.roster import AnnounceClient, ClientRoster
 from microos._security.access import Identity

@@ -12,7 +12,7 @@ import trio
 import microos
 from microos._admin.operations.node_statistics import list_nodes
 from microos._admin.registry import AdminCaller
-from microos._cluster.consensus.streamer import BATCH_INTERVAL
+from microos._cluster.consensus.feed.streamer import BATCH_INTERVAL
 from microos._security.access import Actor, current_client, on_behalf_of
 from microos.errors import SettingsError, UnauthorizedError
 from microos.service import Service

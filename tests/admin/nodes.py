@@ -27,8 +27,8 @@ from microos._base.types import (
     SessionId,
     Version,
 )
-from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
+from microos._execution.watch import Watch, WatchRegistry
 from microos._net.handshake import Hello
 from microos._net.links import LinkManager
 from microos._net.network import Network, StreamListener

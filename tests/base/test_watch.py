@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from microos._base.watch import WatchRegistry
+from microos._execution.watch import WatchRegistry
 
 
 async def test_a_watch_yields_the_current_state_first_then_only_the_latest() -> None:

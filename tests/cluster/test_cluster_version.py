@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from microos._cluster.consensus import driver as consensus
+from microos._cluster.consensus.member import driver as consensus
 from microos.errors import UnavailableError
 from microos.raft.sessions import CLUSTER_VERSION
 from tests.cluster.load import disturb

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from microos._base.limits import MIB
-from microos._cluster.consensus import storage
-from microos._cluster.consensus.storage import SnapshotFailed
+from microos._cluster.consensus.disk import storage
+from microos._cluster.consensus.disk.storage import SnapshotFailed
 from microos._cluster.diagnostics import DiskFull
 from microos._storage.files import TEMPORARY_SUFFIX
 from microos.errors import LimitError

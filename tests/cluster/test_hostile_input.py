@@ -24,11 +24,11 @@ from microos._base.types import (
 )
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.streams import PullRequest
-from microos._cluster.consensus.driver import SnapshotRestoreFailed
-from microos._cluster.consensus.group import MemberGroup
-from microos._cluster.consensus.session_expiry import KeepAliveRequest, KeepAliveResponse
-from microos._cluster.consensus.sessions import SUBMIT
-from microos._cluster.consensus.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
+from microos._cluster.consensus.disk.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
+from microos._cluster.consensus.member.driver import SnapshotRestoreFailed
+from microos._cluster.consensus.member.group import MemberGroup
+from microos._cluster.consensus.sessions.driver import SUBMIT
+from microos._cluster.consensus.sessions.expiry import KeepAliveRequest, KeepAliveResponse
 from microos._cluster.diagnostics import InternalError
 from microos._cluster.formation.epochs import CONFIRM
 from microos._cluster.formation.join import STATE_CLUSTER

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from microos._base.codec import encode
 from microos._base.types import Address
-from microos._cluster.consensus.driver import RaftDriver
-from microos._cluster.consensus.group import MemberGroup
-from microos._cluster.consensus.requests import PendingCommand
-from microos._cluster.consensus.sessions import SUBMIT
+from microos._cluster.consensus.member.driver import RaftDriver
+from microos._cluster.consensus.member.group import MemberGroup
+from microos._cluster.consensus.member.requests import PendingCommand
+from microos._cluster.consensus.sessions.driver import SUBMIT
 from microos._cluster.diagnostics import LogQuarantined, StorageFailed
 from microos._net.diagnostics import ForeignTraffic
 from microos._node.open import open_in_runtime

@@ -6,7 +6,7 @@ import threading
 from typing import Any
 
 from microos import Event, Service, blocking
-from microos._portal.proxy import handle_of
+from microos._execution.portal.proxy import handle_of
 from microos.testing import eventually
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.behavior.test_leases import NO_EXPIRY, in_thread

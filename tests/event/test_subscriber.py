@@ -13,7 +13,7 @@ import microos
 from microos import Event, Service, Settings
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos._portal.activity import Activity, current_activity
+from microos._execution.portal.activity import Activity, current_activity
 from microos.errors import UnavailableError
 from microos.event import _consumer as consumer
 from microos.event._events import Events

@@ -30,8 +30,8 @@ from hypothesis import strategies as st
 
 import microos
 from microos import aio, blocking
+from microos._execution.current_node import using_node
 from microos.http.django import MicroosCache, SessionStore
-from microos.service._current import using_node
 from tests.http.django_project import configure_django
 from tests.proc.processes import TIMEOUT, eventually
 from tests.servers.caches import private

@@ -25,7 +25,7 @@ from microos._admin import registry
 from microos._admin.operations.event import publish_batch
 from microos._base import limits
 from microos._base.limits import KEY_SIZE
-from microos._portal.proxy import handle_of
+from microos._execution.portal.proxy import handle_of
 from microos._security.keyring import format_key
 from microos.http import create_app
 from microos.http._application import BODY_MAX

@@ -21,7 +21,7 @@ from starlette.testclient import TestClient
 import microos
 from microos import blocking
 from microos._base.exceptions import error_from_name
-from microos._portal.proxy import handle_of
+from microos._execution.portal.proxy import handle_of
 from microos.http.fastapi import BlockingNodeDep, NodeDep, get_node, install
 from microos.http.flask import Microos
 from microos.http.gunicorn import post_worker_init

@@ -16,7 +16,7 @@ import trio
 
 import microos
 from microos import aio, blocking
-from microos._portal.blocked_loop import BlockedLoopDetector, LoopBlocked
+from microos._execution.portal.blocked_loop import BlockedLoopDetector, LoopBlocked
 
 LOCAL = microos.Settings.local()
 

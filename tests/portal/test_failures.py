@@ -21,8 +21,8 @@ import microos
 from microos import aio, blocking
 from microos._base.task_pool import IDLE_MAX
 from microos._cluster.calls.streams import TIME_SLICE
-from microos._portal import threads
-from microos._portal.threads import ThreadsStuck
+from microos._execution.portal import threads
+from microos._execution.portal.threads import ThreadsStuck
 from microos.testing import eventually
 
 pytestmark = pytest.mark.slow

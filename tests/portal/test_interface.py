@@ -17,10 +17,10 @@ import trio
 import blocking_stub
 import microos
 from microos import aio, blocking
-from microos._base.handle import Handle
-from microos._portal.event_loop import AsyncioFrontEnd
-from microos._portal.portal import Portal
-from microos._portal.threads import BlockingFrontEnd
+from microos._execution.handle import Handle
+from microos._execution.portal.event_loop import AsyncioFrontEnd
+from microos._execution.portal.portal import Portal
+from microos._execution.portal.threads import BlockingFrontEnd
 from tests.sim.scenario import Cluster, run_cluster
 
 LOCAL = microos.Settings.local()

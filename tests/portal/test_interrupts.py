@@ -15,7 +15,7 @@ import pytest
 import microos
 from microos import blocking
 from microos._base import shared_state
-from microos._portal.proxy import handle_of
+from microos._execution.portal.proxy import handle_of
 from microos._telemetry.span_recorder import current_span
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.data_paths import data_connections

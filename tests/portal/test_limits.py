@@ -15,8 +15,8 @@ import microos
 from microos import aio, blocking, testing
 from microos._base import forks, limits, shared_state
 from microos._base.types import Address
+from microos._execution.portal import threads
 from microos._net.system import SystemNetwork
-from microos._portal import threads
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ import pytest
 import microos
 from microos import aio, blocking
 from microos._cluster.calls import streams
-from microos._portal.portal import Portal
+from microos._execution.portal.portal import Portal
 
 LOCAL = microos.Settings.local()
 MANY = 20_000

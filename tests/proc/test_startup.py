@@ -39,7 +39,11 @@ print(json.dumps({"when_ready": when_ready, "in_node_thread": in_node_thread}))
 
 NOT_FOR_CLIENTS = (
     *("_cluster.admission.admission", "_cluster.admission.keys", "_cluster.workers"),
-    *("_cluster.consensus.driver", "_cluster.consensus.group", "_cluster.consensus.streamer"),
+    *(
+        "_cluster.consensus.member.driver",
+        "_cluster.consensus.member.group",
+        "_cluster.consensus.feed.streamer",
+    ),
     *("_cluster.formation.bootstrap", "_net.local", "monitor._platform_events"),
     *("_storage.snapshot", "_storage.system", "_storage.wal", "ring.planner"),
     *("raft.autopilot", "raft.bootstrap", "raft.core", "raft.log", "raft.messages"),

@@ -97,6 +97,6 @@ def test_no_feature_converts_commands_or_rejections_itself() -> None:
     ) <= {
         "raft/composite.py",
         "raft/sessions.py",
-        "_cluster/consensus/sessions.py",
+        "_cluster/consensus/sessions/driver.py",
     }
     assert files_matching(r"\bCommandOutcome\((result|encode|rejected)") == {"raft/machine.py"}

@@ -11,11 +11,11 @@ import trio
 
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
-from microos._base.scheduler import TrioScheduler
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.kernel import Kernel
 from microos._cluster.runtime import Runtime
+from microos._execution.scheduler import TrioScheduler
 from microos._security.access import Authorizer
 from microos._telemetry.metric_registry import Registry
 from microos.discovery._discovery import Discovery

@@ -6,8 +6,9 @@ from math import inf
 
 import pytest
 
+from microos._execution.current_node import current_node
 from microos.router._call import current_deadline
-from microos.service._current import Call, call_context, current_call, current_node
+from microos.service._current import Call, call_context, current_call
 from tests.service.nodes import open_now
 
 CALL = Call("a", 7.0, {}, 1, "orders.place")

@@ -18,10 +18,10 @@ from typing import Any, Literal
 import trio
 
 from microos._base.clock import Clock
-from microos._portal.activity import current_activity
-from microos._portal.portal import Portal
-from microos._portal.proxy import Adapter, SameLoopAdapter
-from microos._portal.threads import BlockingFrontEnd
+from microos._execution.portal.activity import current_activity
+from microos._execution.portal.portal import Portal
+from microos._execution.portal.proxy import Adapter, SameLoopAdapter
+from microos._execution.portal.threads import BlockingFrontEnd
 from microos.testing._sim.process import SimulatedProcess
 
 FrontEnd = Literal["trio", "threads", "asyncio"]

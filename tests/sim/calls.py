@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
 
-from microos._base.scheduler import TrioScheduler
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
+from microos._execution.scheduler import TrioScheduler
 from microos.errors import RemoteProtocolError
 from microos.testing._sim.simulation import MILLISECOND, SECOND
 from tests.sim.heap_clock import HeapAlarm

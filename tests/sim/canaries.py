@@ -228,7 +228,7 @@ CANARIES = (
     Canary(
         name="owner-outlives-its-lease",
         breaks="A lock owner is not cancelled before the lock can be granted again.",
-        module="microos._cluster.consensus.sessions",
+        module="microos._cluster.consensus.sessions.driver",
         text="return sent + self._timeouts.lease(ttl)",
         replacement="return sent + ttl * 2.0",
         scenario="isolated_lock_owners",
@@ -238,7 +238,7 @@ CANARIES = (
     Canary(
         name="renews-leases-only-over-the-direct-link",
         breaks="A client that can't reach the leader loses its leases.",
-        module="microos._cluster.consensus.sessions",
+        module="microos._cluster.consensus.sessions.driver",
         text="                self._send_keep_alive(forwarder, ids)",
         replacement="                pass",
         scenario="broken_link",
@@ -258,7 +258,7 @@ CANARIES = (
     Canary(
         name="deposed-leader-keeps-sessions-alive",
         breaks="A leader acknowledges keep-alives without confirming its leadership.",
-        module="microos._cluster.consensus.session_expiry",
+        module="microos._cluster.consensus.sessions.expiry",
         text="        if not await self._confirm(term):\n            return\n        known =",
         replacement="        known =",
         scenario="deposed_leader",
@@ -268,7 +268,7 @@ CANARIES = (
     Canary(
         name="reports-unwritten-batches-as-durable",
         breaks="Batches that arrive during a write are reported durable with it (a race).",
-        module="microos._cluster.consensus.driver",
+        module="microos._cluster.consensus.member.driver",
         text="for batch in batches:\n            self.inbox.deliver(BatchPersisted(batch.token))",
         replacement=(
             "for batch in (*batches, *self.storage.unwritten):\n"
@@ -596,7 +596,7 @@ CANARIES = (
     Canary(
         name="renews-leases-while-the-event-loop-is-hung",
         breaks="A process that can't do any work keeps its leadership and its partitions.",
-        module="microos._cluster.consensus.sessions",
+        module="microos._cluster.consensus.sessions.driver",
         text="return [session for session in own if not session.has_leases]",
         replacement="return own",
         scenario="hung",
@@ -645,7 +645,7 @@ CANARIES = (
     Canary(
         name="writes-snapshot-before-referenced-files",
         breaks="After a crash, a node has a snapshot, but not the events that it refers to.",
-        module="microos._cluster.consensus.storage",
+        module="microos._cluster.consensus.disk.storage",
         text=(
             "        if self._save_files is not None:\n"
             "            await self._save_files()\n"
@@ -899,7 +899,7 @@ CANARIES = (
     Canary(
         name="reads-a-durable-bucket-without-a-barrier",
         breaks="A member that is cut off returns values that have been replaced.",
-        module="microos._cluster.consensus.queries",
+        module="microos._cluster.consensus.ask_member.queries",
         text="        await self._kernel.log.member_barrier(deadline)\n",
         replacement="",
         scenario="features",

@@ -20,8 +20,8 @@ from microos._base.types import Address, Index, NodeId, Term
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.peer import DeferredResponder, InlineHandler
 from microos._cluster.calls.streams import PullRequest
-from microos._cluster.consensus.session_expiry import KeepAliveRequest, KeepAliveResponse
-from microos._cluster.consensus.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
+from microos._cluster.consensus.disk.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
+from microos._cluster.consensus.sessions.expiry import KeepAliveRequest, KeepAliveResponse
 from microos._cluster.membership.driver import GossipDriver
 from microos._net.wire import Channel
 from microos.event._transient import MessageEnvelope

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from microos._base.types import Index
-from microos._cluster.consensus.streamer import BATCH_INTERVAL, FEED_WAIT
+from microos._cluster.consensus.feed.streamer import BATCH_INTERVAL, FEED_WAIT
 from microos.ring.core import StoreCore
 from microos.ring.ring import ReplicaOwner
 from microos.testing._sim.machine import SimulatedMachine

@@ -1,4 +1,4 @@
-"""Runs `_cluster/consensus/driver.py` on the event heap, for one member of the `cores` layer.
+"""Runs `consensus/member/driver.py` on the event heap, for one member of the `cores` layer.
 
 The log, recovery and snapshots are production code as well. This module only schedules turns and
 coroutines and transfers snapshots. The checker observes every effect that the core emits and every
@@ -12,11 +12,11 @@ from math import inf
 
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus.command_guard import CommandGuard
-from microos._cluster.consensus.driver import RaftDriver
-from microos._cluster.consensus.requests import PendingBarrier, PendingCommand
-from microos._cluster.consensus.snapshots import ReceivedSnapshot
-from microos._cluster.consensus.storage import RaftStorage
+from microos._cluster.consensus.disk.snapshots import ReceivedSnapshot
+from microos._cluster.consensus.disk.storage import RaftStorage
+from microos._cluster.consensus.member.command_guard import CommandGuard
+from microos._cluster.consensus.member.driver import RaftDriver
+from microos._cluster.consensus.member.requests import PendingBarrier, PendingCommand
 from microos._net.wire import Channel
 from microos._storage.disk import Disk
 from microos._storage.files import DirectoryIdentity

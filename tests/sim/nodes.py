@@ -12,7 +12,7 @@ from pathlib import Path
 import trio
 
 from microos._base.types import FencingToken, NodeId
-from microos._cluster.consensus.group import MemberGroup
+from microos._cluster.consensus.member.group import MemberGroup
 from microos._cluster.diagnostics import HandoverIncomplete, InternalError
 from microos._node.node import Node
 from microos._node.open import open_in_runtime

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from microos._cluster.consensus.driver import RaftDriver
+from microos._cluster.consensus.member.driver import RaftDriver
 from microos.raft.entry import BatchPersisted, PersistBatch
 from tests.sim import seed_runner
 from tests.sim.__main__ import main

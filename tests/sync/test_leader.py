@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import trio
 
+from microos._execution.current_node import current_node
 from microos.errors import UnavailableError
-from microos.service._current import current_node
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.sync._leader_task import LeaderTaskEnded, LeaderTaskStarted

@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 from microos import Event, LeaseLostError, NoQuorumError, Service, Settings
-from microos._cluster.consensus.sessions import EventLoopHung
+from microos._cluster.consensus.sessions.driver import EventLoopHung
 from microos._cluster.shutdown.leases import GracePeriodExceeded
-from microos._portal.portal import Portal
-from microos._portal.proxy import Adapter
-from microos._portal.threads import BlockingFrontEnd
+from microos._execution.portal.portal import Portal
+from microos._execution.portal.proxy import Adapter
+from microos._execution.portal.threads import BlockingFrontEnd
 from microos.event._record import PARTITIONS, key_hash
 from microos.sync._lock import Lease
 from tests.acceptance.test_client import start_client

@@ -30,7 +30,7 @@ def pytest_runtestloop():
     result = yield
     assert not [each for each in threading.enumerate() if each.name.startswith("microos")]
     assert open_descriptors() <= before
-    assert not sys.modules["microos.service._current"].nodes
+    assert not sys.modules["microos._execution.current_node"].nodes
     for name in ("microos._node.node", "microos.kv._kv", "microos.testing._loopback"):
         assert "@pytest_ar" not in vars(sys.modules[name]), f"pytest rewrote {name}"
     return result

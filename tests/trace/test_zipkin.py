@@ -12,7 +12,7 @@ import pytest
 import microos
 from microos import blocking
 from microos._base.backoff import Backoff
-from microos._portal.proxy import handle_of
+from microos._execution.portal.proxy import handle_of
 from microos._telemetry import background_sender
 from microos._telemetry.span import Span
 from microos.errors import SettingsError, UnavailableError

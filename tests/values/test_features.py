@@ -65,7 +65,7 @@ def test_a_value_round_trips(
 
     load.__annotations__ = {"return": hint}
     cached = microos.cached(ttl=600.0, name=f"{name}{key}")(load)
-    monkeypatch.setattr("microos.service._current.nodes", {client: None})
+    monkeypatch.setattr("microos._execution.current_node.nodes", {client: None})
     if hint is Any:  # An untyped table must exist already.
         client.db.table(name, list[int], database="shop").count()
 

@@ -9,13 +9,13 @@ from typing import Any
 
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
-from microos._base.scheduler import Scheduler
 from microos._base.types import NodeId
 from microos._cluster.calls import streams as items
 from microos._cluster.calls.incoming import HandlerStreams
 from microos._cluster.calls.outgoing import CallerStreams, Outcome, OutcomeWaiter
 from microos._cluster.calls.peer import CallPeer, DeferredResponder
 from microos._cluster.calls.streams import ItemReceiver, PullRequest
+from microos._execution.scheduler import Scheduler
 from microos.errors import MicroosError, RejectedError
 from microos.rpc.messages import INTERNAL_PREFIX, ResponseFrame
 

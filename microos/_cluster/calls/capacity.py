@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
-from microos._base.scheduler import Waiter
 from microos._cluster.statistics import QueueStatistics
+from microos._execution.scheduler import Waiter
 from microos.errors import OverloadedError
 
 

@@ -28,8 +28,6 @@ import trio
 from microos._base import limits
 from microos._base.alarm import Alarm
 from microos._base.callbacks import do_nothing
-from microos._base.handle import call_depth
-from microos._base.scheduler import Scheduler, TrioScheduler
 from microos._base.task_pool import TaskPool
 from microos._base.types import BootId, NodeId, is_untrusted
 from microos._cluster.calls import streams as items
@@ -39,6 +37,8 @@ from microos._cluster.calls.incoming import Handler
 from microos._cluster.calls.outgoing import CallerStreams, FailIfPeerDead, Outcome, OutcomeWaiter
 from microos._cluster.calls.peer import CallPeer, DeferredResponder, InlineHandler, PendingCall
 from microos._cluster.statistics import QueueStatistics
+from microos._execution.handle import call_depth
+from microos._execution.scheduler import Scheduler, TrioScheduler
 from microos._net.data_connection import DataConnection
 from microos._security.access import actor
 from microos.errors import (

@@ -10,13 +10,13 @@ from math import inf
 import trio
 
 from microos._base import limits
-from microos._base.handle import call_depth
-from microos._base.scheduler import Cancellable, Scheduler
 from microos._base.task_pool import JobRunner
 from microos._cluster.calls.call_streams import CallStreams
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.peer import CallPeer
 from microos._cluster.calls.streams import ItemSender
+from microos._execution.handle import call_depth
+from microos._execution.scheduler import Cancellable, Scheduler
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.rpc.effects import CallArrived
 from microos.rpc.messages import (

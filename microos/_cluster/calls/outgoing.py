@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from microos._base.scheduler import Waiter
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
+from microos._execution.scheduler import Waiter
 from microos._security.access import actor
 from microos.errors import MicroosError
 from microos.rpc.messages import COMMAND, CONSOLE, RETURNS_ITEMS, TAKES_ITEMS, ResponseFrame

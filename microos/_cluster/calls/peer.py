@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from microos._base.scheduler import Cancellable
 from microos._base.types import BootId, NodeId, is_untrusted
 from microos._cluster.calls.outgoing import FailIfPeerDead, Outcome
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
+from microos._execution.scheduler import Cancellable
 from microos._net.data_connection import DataConnection
 from microos.errors import MicroosError
 from microos.rpc.core import RpcConnection

@@ -37,8 +37,8 @@ from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.codec import Decoder, encode, type_name
 from microos._base.exceptions import mark_as_request_error
-from microos._base.handle import Handle, in_caller
-from microos._base.scheduler import Scheduler, TaskScheduler, WaitQueue
+from microos._execution.handle import Handle, in_caller
+from microos._execution.scheduler import Scheduler, TaskScheduler, WaitQueue
 from microos._values import InvalidValueError
 from microos.errors import (
     LimitError,

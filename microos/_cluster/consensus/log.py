@@ -15,8 +15,8 @@ import trio
 
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.observer import ClientGroup
-from microos._cluster.consensus.session import HISTORY_REPLACED, NodeSession
+from microos._cluster.consensus.client.group import ClientGroup
+from microos._cluster.consensus.sessions.session import HISTORY_REPLACED, NodeSession
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of
@@ -28,7 +28,7 @@ from microos.raft.machine import TypedMachine
 from microos.raft.quorum import failure_tolerance
 
 if TYPE_CHECKING:
-    from microos._cluster.consensus.group import MemberGroup
+    from microos._cluster.consensus.member.group import MemberGroup
 
 C = TypeVar("C")
 R = TypeVar("R")

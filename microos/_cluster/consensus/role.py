@@ -27,12 +27,17 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.feed import IS_REPLACED, FeedRequest, FeedSnapshotChunk, position_of
-from microos._cluster.consensus.files import OpenLog, replay
+from microos._cluster.consensus.client.group import ClientGroup
+from microos._cluster.consensus.disk.files import OpenLog, replay
+from microos._cluster.consensus.feed.protocol import (
+    IS_REPLACED,
+    FeedRequest,
+    FeedSnapshotChunk,
+    position_of,
+)
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.parts import GroupParts
-from microos._cluster.consensus.sessions import SUBMIT
+from microos._cluster.consensus.sessions.driver import SUBMIT
 from microos._cluster.diagnostics import (
     ClusterEstablished,
     DiskFull,
@@ -52,7 +57,7 @@ from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import InitialCluster
 
 if TYPE_CHECKING:
-    from microos._cluster.consensus.group import MemberGroup
+    from microos._cluster.consensus.member.group import MemberGroup
 
 HAS_VACANCY = "microos.place"
 """The endpoint that reports whether the Raft group includes the caller or has a vacancy."""
@@ -101,7 +106,7 @@ class RaftRole:
         parts.machines.handlers[SYSTEM] = self._session_event
         parts.members.on_change(self._members_changed)
         if not local.never_holds_log:
-            from microos._cluster.consensus.streamer import StateStreamer
+            from microos._cluster.consensus.feed.streamer import StateStreamer
 
             self._random = local.runtime.random("place")
             self._streamer = StateStreamer(parts, log, finder)
@@ -126,7 +131,9 @@ class RaftRole:
         self._readiness.failed.set()
 
     async def _open(self, open_log: Callable[[], Awaitable[OpenLog]]) -> Replayed:
-        from microos._cluster.consensus.disk_retry import retry_while_full  # Clients have no log.
+        from microos._cluster.consensus.disk.disk_retry import (
+            retry_while_full,  # Clients have no log.
+        )
 
         log = await retry_while_full(self._clock, open_log, self._readiness.report_disk)
         return await self.replay(log)
@@ -186,7 +193,7 @@ class RaftRole:
         return await self._open(open_next)
 
     def _enter_group(self, log: OpenLog, machines: CompositeMachine) -> MemberGroup:
-        from microos._cluster.consensus.group import MemberGroup
+        from microos._cluster.consensus.member.group import MemberGroup
 
         identity, earlier = self._local.files.identity, self._log.group
         if earlier is None:

@@ -20,12 +20,12 @@ import msgspec
 
 from microos._base.alarm import TimerAlarm
 from microos._base.callbacks import do_nothing
-from microos._base.scheduler import Scheduler
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, Outcome
 from microos._cluster.calls.peer import CallPeer
 from microos._cluster.data_path.streams import StreamRelay
+from microos._execution.scheduler import Scheduler
 from microos._net.data_connection import DataConnection
 from microos._net.links import LinkManager
 from microos.errors import MicroosError, NoQuorumError, UncertainError

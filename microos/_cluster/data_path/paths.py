@@ -3,7 +3,7 @@
 | caller | data path | waits in |
 |---|---|---|
 | a trio application, or the node itself | the node's | the node's loop |
-| an asyncio application | one per node (`event_loop.py`) | the application's loop |
+| an asyncio application | one per node | the application's loop |
 | a thread | borrowed from a pool (`threads.py`) | `poll`, in the calling thread |
 
 Every data path runs the same drivers, on its own scheduler and its own connections. The node's
@@ -18,8 +18,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
-from microos._base.handle import current_front_end, in_node
-from microos._base.scheduler import Scheduler, TrioScheduler
 from microos._base.task_pool import TaskPool
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
@@ -27,6 +25,8 @@ from microos._cluster.data_path.calls import DataPath, PathCallDriver
 from microos._cluster.local_node import LocalNode
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
+from microos._execution.handle import current_front_end, in_node
+from microos._execution.scheduler import Scheduler, TrioScheduler
 from microos._net.links import LinkManager
 
 if TYPE_CHECKING:

@@ -14,10 +14,10 @@ from functools import partial
 from typing import Any
 
 from microos._base.callbacks import do_nothing
-from microos._base.scheduler import Scheduler
 from microos._cluster.calls.outgoing import CallerStreams, Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.calls.streams import PullFunction
+from microos._execution.scheduler import Scheduler
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 
 

@@ -14,7 +14,7 @@ import trio
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.disk_retry import retry_while_full
+from microos._cluster.consensus.disk.disk_retry import retry_while_full
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
 from microos._net.wire import Channel

@@ -17,9 +17,9 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Term
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.files import OpenLog
+from microos._cluster.consensus.client.group import ClientGroup
+from microos._cluster.consensus.disk.files import OpenLog
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.readiness import NodeReadiness
@@ -35,7 +35,7 @@ from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import InitialCluster, SnapshotMark
 
 if TYPE_CHECKING:
-    from microos._cluster.consensus.group import MemberGroup
+    from microos._cluster.consensus.member.group import MemberGroup
 
 CONFIRM = "microos.epoch"
 """The endpoint that returns a member's `InitialCluster`, confirmed by a majority."""

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 
 from microos._base.types import Index
-from microos._cluster.consensus.files import NodeFiles, OpenLog
+from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
 from microos.errors import StorageError
 from microos.gossip.members import MemberState
 from microos.raft.composite import CompositeMachine

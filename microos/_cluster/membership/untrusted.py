@@ -22,7 +22,7 @@ from microos._cluster.admission.keys import RegisteredKeys
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.membership.health import health_of
 from microos._cluster.membership.roster import (
     MEMBERS,

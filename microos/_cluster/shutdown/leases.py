@@ -21,7 +21,7 @@ import trio
 
 from microos._base.scopes import CancelScopes
 from microos._cluster.consensus.quorum_probe import QuorumProbe
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.runtime import Runtime
 from microos.settings import Settings
 

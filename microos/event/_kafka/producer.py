@@ -23,7 +23,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.kafka_url import LEGAL_TOPIC
-from microos._base.scheduler import Scheduler, TrioScheduler, Waiter
+from microos._execution.scheduler import Scheduler, TrioScheduler, Waiter
 from microos.errors import (
     LimitError,
     MicroosError,

@@ -14,10 +14,10 @@ from typing import Any
 
 import trio
 
-from microos._base.handle import context_for_node
+from microos._execution.handle import context_for_node
+from microos._execution.portal.event_loop import AsyncioFrontEnd
+from microos._execution.portal.portal import Item, Portal, PortalRequest
 from microos._node.node import Node
-from microos._portal.event_loop import AsyncioFrontEnd
-from microos._portal.portal import Item, Portal, PortalRequest
 from microos.service._remote import Caller
 from microos.testing._sim.asyncio_loop import VirtualTimeLoop, owner
 from microos.testing._sim.cluster import Cluster

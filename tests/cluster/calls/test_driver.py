@@ -13,12 +13,12 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.clock import SystemClock
-from microos._base.scheduler import TrioScheduler
 from microos._base.types import BootId, NodeId
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
+from microos._execution.scheduler import TrioScheduler
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.rpc.messages import ResponseFrame
 

@@ -13,8 +13,8 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
-from microos._base.scheduler import TrioScheduler
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
+from microos._execution.scheduler import TrioScheduler
 from microos.errors import MicroosError, RemoteError, UncertainError
 from microos.rpc.messages import ResponseFrame
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from microos._base.clock import SystemClock
 from microos._base.types import NodeId
-from microos._cluster.consensus.autopilot import AutopilotDriver
-from microos._cluster.consensus.driver import RaftDriver
+from microos._cluster.consensus.member.autopilot import AutopilotDriver
+from microos._cluster.consensus.member.driver import RaftDriver
 from microos.raft.entry import Configuration, ConfigurationChange
 from microos.raft.health import MemberHealth
 from microos.raft.sessions import CLUSTER_VERSION

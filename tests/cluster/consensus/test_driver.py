@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from microos._base.types import NodeId
-from microos._cluster.consensus.driver import RaftDriver
-from microos._cluster.consensus.group import MemberGroup
+from microos._cluster.consensus.member.driver import RaftDriver
+from microos._cluster.consensus.member.group import MemberGroup
 from microos.errors import NoQuorumError
 from microos.raft.messages import AppendRequest, Message
 from microos.testing._sim.simulation import SECOND

@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from microos._base.clock import SystemClock
 from microos._base.types import NodeId
-from microos._cluster.consensus.failover import MemberChooser
+from microos._cluster.consensus.ask_member.failover import MemberChooser
 
 MEMBERS = [NodeId(letter * 32) for letter in "abc"]
 

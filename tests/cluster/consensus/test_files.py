@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus.files import NodeFiles
+from microos._cluster.consensus.disk.files import NodeFiles
 from microos._cluster.runtime import Runtime
 from microos._storage.memory import MemoryDisk, MemoryFile
 from microos.errors import StorageError

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base.types import SessionId
-from microos._cluster.consensus.session import NodeSession
-from microos._cluster.consensus.sessions import SessionManager
+from microos._cluster.consensus.sessions.driver import SessionManager
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import NoQuorumError, UncertainError
 from microos.raft.entry import LogCommand
 

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from microos._base.codec import encode
-from microos._cluster.consensus.feed import expand_view
-from microos._cluster.consensus.views import view_delta
+from microos._cluster.consensus.feed.protocol import expand_view
+from microos._cluster.consensus.feed.views import view_delta
 
 
 @pytest.mark.parametrize(("count", "size"), [(15, 70_000), (200, 5_000), (20_000, 50)])

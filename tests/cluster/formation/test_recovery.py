@@ -12,7 +12,7 @@ import trio
 
 from microos._base.limits import KIB
 from microos._base.types import SessionId
-from microos._cluster.consensus.files import NodeFiles
+from microos._cluster.consensus.disk.files import NodeFiles
 from microos._cluster.formation import recovery
 from microos._cluster.formation.recovery import RecoveryReport
 from microos._cluster.membership.driver import MEMBER_FILE_INTERVAL

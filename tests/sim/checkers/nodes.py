@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import msgspec
 
 from microos._base.types import FencingToken, Index, unpack_position
-from microos._cluster.consensus.group import MemberGroup
+from microos._cluster.consensus.member.group import MemberGroup
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._node.node import Node
 from microos._storage.recovery import PREFIX, SUFFIX, recover

@@ -4,7 +4,7 @@ An `Agent` stands in for a node's session handling and its users. It opens a ses
 alive with the leader, while its clients run operations sequentially and record the results. An
 operation that gets no result has an unknown outcome.
 
-Keep-alives follow the rules of `_cluster/consensus/sessions.py`:
+Keep-alives follow the rules of `_cluster/consensus/sessions/driver.py`:
 
 - The leader acknowledges a keep-alive only after a read index round.
 - It stops acknowledging them once it has proposed to expire the session.
@@ -20,7 +20,7 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, FencingToken, Index, NodeId, SessionId, Term
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos.config import _machine as config
 from microos.config._messages import DeleteDocument, PutDocument
 from microos.errors import MicroosError, UncertainError

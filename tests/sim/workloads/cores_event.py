@@ -10,7 +10,7 @@ from itertools import count
 from math import inf
 
 from microos._base.codec import Decoder, encode
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import UncertainError
 from microos.event import _group_machine as group_machine
 from microos.event import _machine as machine

@@ -13,7 +13,7 @@ from random import Random
 
 import trio
 
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions.session import NodeSession
 from microos._node.node import Node, current_node
 from microos.errors import MicroosError
 from microos.event._record import PARTITIONS, Event, key_hash

@@ -22,8 +22,8 @@ from itertools import cycle
 import trio
 
 from microos._base.duration import DerivedTimeouts
-from microos._cluster.consensus.feed import PROBE_AGE
-from microos._cluster.consensus.observer import PROBE_INTERVAL
+from microos._cluster.consensus.client.group import PROBE_INTERVAL
+from microos._cluster.consensus.feed.protocol import PROBE_AGE
 from microos._node.node import Node
 from microos.errors import MicroosError
 from microos.testing._sim.process import SimulatedProcess

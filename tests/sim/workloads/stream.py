@@ -26,7 +26,7 @@ from random import Random
 
 import trio
 
-from microos._cluster.consensus.feed import FEED
+from microos._cluster.consensus.feed.protocol import FEED
 from microos._node.node import Node
 from microos.errors import MicroosError
 from microos.service._remote import remote

@@ -1,0 +1,1 @@
+"""Requests that any member can serve, and the choice of a member that works."""

@@ -1,0 +1,196 @@
+"""Linearizable reads of state that isn't replicated to clients and observers.
+
+    node with a log     query ─▶ read barrier ─▶ its own state machine
+    client, observer    query ─▶ call to a member ─▶ read barrier ─▶ the member's state machine
+                                        └─ error or timeout ─▶ the next member
+
+A state machine that is registered with `members_only=True` is omitted from the snapshots and
+commands that clients and observers receive. These nodes modify such a state machine with
+`kernel.log.execute` as usual, but read it through a `MemberQuery`. A member that can't confirm that
+its own state is current, for example because its disk is full, also forwards its queries to other
+members.
+
+Untrusted clients also use a `MemberQuery` to have a member run an idempotent operation for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from math import inf
+from typing import Generic, TypeVar
+
+from microos._base.backoff import Backoff
+from microos._base.codec import Decoder, encode
+from microos._base.scopes import CancelScopes
+from microos._base.types import NodeId
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.consensus.ask_member.failover import MemberChooser
+from microos._cluster.kernel import Kernel
+from microos._security.access import actor, on_behalf_of
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+)
+from microos.rpc.messages import LONG_POLL
+
+Q = TypeVar("Q")
+R = TypeVar("R")
+
+MEMBER_TIMEOUTS = Backoff(1.0, inf)
+"""Seconds to wait for a member's response.
+
+The timeout doubles each time it expires, so that a large response can still be transferred over a
+slow link.
+"""
+
+RETRY_DELAY = 0.05
+"""Seconds between a failure and the next attempt."""
+
+FAILED_MEMBER_BACKOFF = 10.0
+"""Seconds for which a member is deprioritized after a failed query."""
+
+
+class MemberQuery(Generic[Q, R]):
+    """An endpoint for linearizable reads of a members-only state machine.
+
+    Args:
+        respond: Computes the response on a node whose state includes every change that was
+            committed before `query` was called. It may run more than once for one request.
+        prepare: Runs between the read barrier and `respond`, and may wait until the deadline that
+            it is given.
+        wait: The maximum number of seconds that `respond` waits, if it is a long poll.
+        authorize: Raises `UnauthorizedError` unless the current actor, an untrusted client, may
+            make a request. A long poll is authorized again before it returns. Without this
+            function, only trusted nodes can use the endpoint.
+        redact: Removes from a response whatever the current actor, an untrusted client, may not
+            read. `respond` itself runs without an actor.
+        keeps_actor: If true, `respond` runs with the untrusted client as the actor, because it can
+            only authorize the request once it has read the affected data.
+        final: The errors that are raised to the caller instead of being retried on another member.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        endpoint: str,
+        decode_request: Decoder[Q],
+        decode_response: Decoder[R],
+        respond: Callable[[Q], Awaitable[R]],
+        *,
+        prepare: Callable[[Q, float], Awaitable[None]] | None = None,
+        wait: float = 0.0,
+        authorize: Callable[[Q], None] | None = None,
+        redact: Callable[[R], R] = lambda response: response,
+        keeps_actor: bool = False,
+        final: type[RejectedError] = UnauthorizedError,
+    ) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._chooser = MemberChooser(
+            self._clock, kernel.runtime.random("queries"), FAILED_MEMBER_BACKOFF
+        )
+        self._endpoint = endpoint
+        self._decode_request = decode_request
+        self._decode_response = decode_response
+        self._respond = respond
+        self._prepare = prepare
+        self._wait = wait
+        self._keeps_actor = keeps_actor
+        self._final = final
+        self._serving = CancelScopes()
+        if not kernel.settings.client:
+            kernel.calls.serve(endpoint, self._serve)
+            kernel.shutdown.on_stop(self._interrupt)
+            if authorize is not None:
+                kernel.gateway.serve(endpoint, partial(self._serve_untrusted, authorize, redact))
+
+    async def query(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
+        """Run the query locally if possible, and otherwise on the first member that responds.
+
+        Args:
+            deadline: The deadline on the node's clock, in seconds.
+            prefer: The member to try first.
+
+        Raises:
+            NoQuorumError: If no member could confirm its state in time, or this node has stopped.
+            UnauthorizedError: If this is an untrusted client, and the member denied the request.
+        """
+        kernel, timeouts = self._kernel, 0
+        while True:
+            await kernel.log.wait_joined(deadline)
+            member = self._choose(prefer)
+            until = min(deadline, self._clock.now() + self._wait + MEMBER_TIMEOUTS.delay(timeouts))
+            try:
+                if member == kernel.node_id:
+                    return await self._confirm_and_respond(request, until)
+                flags = LONG_POLL if self._wait else 0
+                body = encode(request)
+                reply = await kernel.calls.attempt(member, self._endpoint, body, until, flags=flags)
+                return self._decode_response(reply.body)
+            except self._final:
+                raise
+            except MicroosError as error:
+                self._chooser.report_failure(member)
+                now = self._clock.now()
+                if now + RETRY_DELAY >= deadline:
+                    reason = kernel.readiness.reason() or error
+                    raise NoQuorumError(
+                        f"timed out waiting for a member to confirm the read: {reason}"
+                    ) from error
+                if now >= until:
+                    timeouts += 1
+            await self._clock.sleep_until(now + RETRY_DELAY)
+
+    def _choose(self, prefer: NodeId | None) -> NodeId:
+        kernel, own = self._kernel, [self._kernel.node_id] if self._kernel.log.is_local else []
+        for choice in (prefer, *own, kernel.log.followed):
+            if choice is not None and not self._chooser.is_avoided(choice):
+                return choice
+        return self._chooser.choose(kernel.members.with_log() + own) or kernel.node_id
+
+    async def _serve(self, call: IncomingCall) -> bytes:
+        request = self._decode_request(call.body)
+        with self._serving.open():
+            return encode(await self._confirm_and_respond(request, call.deadline))
+        raise _draining_error()
+
+    async def _serve_untrusted(
+        self, authorize: Callable[[Q], None], redact: Callable[[R], R], call: IncomingCall
+    ) -> bytes:
+        request = self._decode_request(call.body)
+        with self._serving.open():
+            # The barrier comes first, so that the request is authorized under the latest policy.
+            with on_behalf_of(None):
+                await self._kernel.log.member_barrier(call.deadline)
+            authorize(request)
+            with on_behalf_of(actor.get() if self._keeps_actor else None):
+                response = await self._prepare_and_respond(request, call.deadline)
+            if not self._wait:
+                return encode(redact(response))
+            with on_behalf_of(await self._kernel.gateway.authenticate(call)):
+                authorize(request)
+                return encode(redact(response))
+        raise _draining_error()
+
+    async def _interrupt(self, deadline: float) -> None:
+        """Abort waiting queries so that their callers fail over and don't delay the shutdown."""
+        self._serving.cancel()
+
+    async def _confirm_and_respond(self, request: Q, deadline: float) -> R:
+        await self._kernel.log.member_barrier(deadline)
+        return await self._prepare_and_respond(request, deadline)
+
+    async def _prepare_and_respond(self, request: Q, deadline: float) -> R:
+        if self._prepare is not None:
+            await self._prepare(request, deadline)
+        return await self._respond(request)
+
+
+def _draining_error() -> UnavailableError:
+    return UnavailableError(
+        "this member is shutting down; retry on another member", reason="draining"
+    )

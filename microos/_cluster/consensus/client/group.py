@@ -1,0 +1,720 @@
+"""How a node uses the Raft group without belonging to it.
+
+    member ── feed: a snapshot, then each applied entry ─▶ the client's machines ─▶ features
+           ◀── commands and read barriers ────────────────
+
+A client (`settings.client`) has no log and no vote, but it does hold the replicated state, so it
+reads config, locks and the ring locally like any other node. The client follows one member at a
+time, which streams state to the client and accepts its commands. If that member stops, lags or
+loses its leader, the client fails over to another member and resumes from the last applied entry.
+
+Clients choose their member at random, which spreads the streams. A client that commits many
+commands moves to the leader if the leader has room, because that saves two messages per command.
+
+An idle stream is indistinguishable from a broken link. The client therefore probes the member every
+`PROBE_INTERVAL` seconds to obtain a log index that a majority has recently confirmed. If the client
+hasn't applied that index within `DerivedTimeouts.failover`, it reports its state as stale and fails
+over, so staleness goes undetected for at most that long plus `PROBE_AGE` and `PROBE_INTERVAL`. If
+data is still arriving, however, the link is merely slow. The client then stays for as long as it
+gains on the member, because only that member retains the entries that it needs. The state also
+counts as stale from the start of each stream until the first index is applied (`freshness.py`).
+
+Each stream begins with the member checking that the client's state is part of its own history. If
+it isn't, the client ends its sessions, abandons its requests and loads a snapshot.
+
+An observer behaves the same way until it is added to the group (`role.py`). It then fetches a full
+snapshot from a member and initializes its own log from that snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+import trio
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.callbacks import do_nothing
+from microos._base.clock import Clock, next_second
+from microos._base.codec import encode
+from microos._base.scopes import CancelScopes
+from microos._base.types import Index, NodeId, Term
+from microos._cluster.calls.outgoing import CallerStreams
+from microos._cluster.calls.streams import ItemReceiver
+from microos._cluster.consensus.ask_member.failover import MemberChooser
+from microos._cluster.consensus.client.origin import StateOrigin
+from microos._cluster.consensus.feed.protocol import (
+    BARRIER,
+    COMMIT,
+    FEED,
+    PROBE,
+    SLOW_LINK,
+    VACANCY,
+    CommitRequest,
+    FeedEntries,
+    FeedHistoryReplaced,
+    FeedRequest,
+    FeedResponse,
+    FeedSnapshotChunk,
+    decode_commit_response,
+    decode_index,
+    decode_vacancy,
+    expand_view,
+    position_of,
+)
+from microos._cluster.consensus.freshness import Freshness
+from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.consensus.sessions.driver import SessionManager
+from microos._cluster.consensus.sessions.session import abandoned_error
+from microos._cluster.statistics import QueueStatistics, RaftStatus
+from microos._security.access import Authorizer
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    OverloadedError,
+    RejectedError,
+    RemoteProtocolError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import LogCommand, RaftEntry
+from microos.raft.sessions import CLUSTER_VERSION
+
+RETRY_DELAY = 0.1
+"""Seconds to wait before retrying with another member."""
+
+PROBE_INTERVAL = 2.0
+"""Seconds from the start of one probe to the start of the next."""
+
+FAILED_MEMBER_BACKOFF = 30.0
+"""Seconds for which a client avoids a member after a failure."""
+
+STALL_TIMEOUT = 10.0
+"""Seconds without data after which a client that is catching up fails over."""
+
+SETBACKS_MAX = 2
+"""A client that is catching up fails over once its lag has grown this many times in a row."""
+
+BUSY_COMMANDS = 50
+"""A client that submits this many commands between two probes tries to move to the leader."""
+
+VACANCY_TIMEOUT = 0.5
+"""Seconds that a busy client waits for the leader's consent. This must not delay the next probe."""
+
+CLUSTER_TIMEOUT = 10.0
+"""Seconds without a usable member after which a client also accepts members of other clusters."""
+
+LOG_RETRY_DELAY = 10.0
+"""Seconds before an observer with a full disk retries creating its log. Each attempt transfers a
+full snapshot.
+"""
+
+
+@dataclass
+class ViewTokens:
+    """The tokens that determine an untrusted client's views. On other nodes, all are empty."""
+
+    _access: Authorizer
+    _is_untrusted: bool
+    requested: str = ""
+    """The token with which the current stream was opened."""
+    loaded: str = ""
+    """The token for which the current views were computed."""
+
+    @property
+    def current(self) -> str:
+        own = self._access.own
+        return own.token if own is not None and self._is_untrusted else ""
+
+
+@dataclass
+class StreamActivity:
+    """What has arrived on one stream, which tells a slow link from a failed member."""
+
+    _clock: Clock
+    timeout: float
+    """Seconds after which the client fails over if no data is arriving."""
+    member: NodeId | None = None
+    _feed: ItemReceiver[FeedResponse] | None = None
+    message_at: float = -inf
+    leader: NodeId | None = None
+    """The leader according to the last message."""
+    is_lagging: bool = False
+
+    @property
+    def received_at(self) -> float:
+        """When a message or a part of one last arrived."""
+        return max(self.message_at, -inf if self._feed is None else self._feed.received_at())
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether data has just arrived, or the rest of a large message can still be expected."""
+        is_expected = self.is_lagging or self.received_at > self.message_at
+        return self._clock.now() < self.received_at + (
+            STALL_TIMEOUT if is_expected else self.timeout
+        )
+
+
+class ClientGroup:
+    """The Raft group, as seen from a client or observer, with the same interface as `MemberGroup`.
+
+    Args:
+        on_cluster: Called with the cluster ID once it is known, and with an empty ID if none of the
+            cluster's members remain.
+        sessions: The existing sessions to carry over if this node was previously a group member.
+        begin_log: Called with the last chunk and the full snapshot once this node has been added to
+            the group. It returns True to make `run` exit, or False if the disk is full. Clients
+            pass None, because they never join the group.
+    """
+
+    storage = "ok"
+    disk_latency = 0.0, 0.0
+    waiting_reads = 0
+
+    def __init__(
+        self,
+        parts: GroupParts,
+        *,
+        on_cluster: Callable[[bytes], None] = lambda cluster: None,
+        sessions: SessionManager | None = None,
+        begin_log: Callable[[FeedSnapshotChunk, list[bytes]], Awaitable[bool]] | None = None,
+    ) -> None:
+        self._clock = parts.local.runtime.clock
+        self._chooser = MemberChooser(
+            self._clock, parts.local.runtime.random("client"), FAILED_MEMBER_BACKOFF
+        )
+        self._parts = parts
+        self._calls = parts.transport.calls
+        self._registry = registry = parts.machines
+        self._begin_log = begin_log
+        self._full_snapshot: tuple[FeedSnapshotChunk, list[bytes]] | None = None
+        """The full snapshot that this node's log will start from."""
+        self._log_after = -inf
+        """The earliest time at which this node may try to create a log."""
+        self._has_ended = False
+        self._origin = StateOrigin(parts, on_cluster)
+        self.machines = CompositeMachine(
+            1, [m for m in registry.all if m.number not in registry.members_only]
+        )
+        self.leader: NodeId | None = None
+        self.source: NodeId | None = None
+        """The member that this client follows."""
+        self._following = trio.CancelScope()
+        self.stream = StreamActivity(self._clock, parts.transport.links.timeouts.failover)
+        self.freshness = Freshness(self._clock, PROBE_INTERVAL, self.stream.timeout)
+        self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
+        """Applies entries that the current stream's member sent with a response."""
+        self._next_member: NodeId | None = None
+        """The leader, once it has agreed to take over the stream."""
+        self._move_after = -inf
+        self._probed_at = -inf
+        """When the most recent probe started."""
+        self._commands = 0
+        """The number of commands submitted since the last probe."""
+        self.requests = CancelScopes()
+        """The cancel scopes of in-flight requests, which are cancelled on failover."""
+        self._needs_snapshot = True
+        """Whether the state is missing, abandoned, or has been corrupted by a faulty member."""
+        self.problem = ""
+        """The error that caused the most recent failover."""
+        self._has_state = trio.Event()
+        self._applied_moved = trio.lowlevel.ParkingLot()
+        self._members_changed = trio.Event()
+        self._in_flight = 0
+        self._tokens = ViewTokens(parts.access_control.policy, parts.local.is_untrusted)
+        self.sessions = sessions or SessionManager(parts, self, self.machines)
+        self.sessions.move(self, self.machines)
+
+    # Following a member.
+
+    async def run(self) -> None:
+        """Follow members, failing over as needed, until cancelled or added to the group."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.sessions.run)
+            followed_at = -inf
+            while True:
+                self._members_changed = trio.Event()
+                member = self._chooser.choose(self._parts.members.with_log())
+                is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
+                if is_lost:
+                    # The cluster's members may have lost their data and bootstrapped a new cluster.
+                    self._origin.unpin()
+                if member is None:
+                    await self._members_changed.wait()
+                    continue
+                try:
+                    self._next_member = None
+                    await self._follow(member)
+                    # `source` stays set during a move, so that commands aren't held up.
+                    while self._next_member is not None:
+                        member, self._next_member = self._next_member, None
+                        await self._follow(member)
+                except MicroosError as error:
+                    self.problem = f"{self._parts.members.gossip.name_of(member)}: {error}"
+                    if isinstance(error, RemoteProtocolError):
+                        self._needs_snapshot = True
+                self._chooser.report_failure(member)
+                if self.source is not None:
+                    followed_at = self._clock.now()
+                self.source, self.stream = None, StreamActivity(self._clock, self.stream.timeout)
+                self.freshness.reset()
+                # A node that is joining the Raft group still needs the leader's ID for session
+                # keep-alives.
+                if not self._is_added:
+                    self.leader = None
+                if self._full_snapshot is not None and self._begin_log is not None:
+                    snapshot, self._full_snapshot = self._full_snapshot, None
+                    if await self._begin_log(*snapshot):
+                        break
+                    self._log_after = self._clock.now() + LOG_RETRY_DELAY
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            nursery.cancel_scope.cancel()
+
+    @property
+    def _is_added(self) -> bool:
+        """Whether this observer has been added to the group, and should now create a log."""
+        members = self.machines.configuration.members()
+        may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
+        return may_begin and not self._needs_snapshot and self._parts.local.node_id in members
+
+    def continue_from(self, position: FeedRequest) -> None:
+        """Take over a former member's position, so that the first stream checks its history."""
+        self._origin.cluster = position.cluster
+        self.machines.epoch = position.epoch
+        self.machines.applied = position.index
+        self.machines.tenures = () if position.tenure is None else (position.tenure,)
+
+    def end(self) -> None:
+        """Wake all waiters, because this node has become a member of the group."""
+        self._has_ended = True
+        self._applied_moved.unpark_all()
+
+    async def _follow(self, member: NodeId) -> None:
+        """Apply a member's feed until it ends.
+
+        Raises:
+            MicroosError: If the feed fails.
+        """
+        # Probe the member first. The stream itself has no timeout, because its first message can
+        # be very large.
+        probed_at = self._probed_at = self._clock.now()
+        reply = await self._calls.attempt(member, PROBE, b"", probed_at + self.stream.timeout)
+        read_index = decode_index(reply.body)
+
+        feed = ItemReceiver[FeedResponse](
+            FEED,
+            FeedResponse,
+            scheduler=self._calls.scheduler,
+            idle=self._parts.local.settings.rpc.idle,
+            at_caller=True,
+        )
+
+        position = position_of(self._origin.cluster, self.machines)
+        follow = encode(
+            replace(position, needs_all=self._is_added, needs_snapshot=self._needs_snapshot)
+        )
+
+        token = self._tokens.requested = self._tokens.current
+        self.stream = StreamActivity(
+            self._clock, self.stream.timeout, member, feed, is_lagging=self.stream.is_lagging
+        )
+
+        async def call() -> None:
+            error: MicroosError | None = None
+            try:
+                await self._calls.attempt(
+                    member, FEED, follow, inf, token=token, streams=CallerStreams(None, feed)
+                )
+            except MicroosError as caught:
+                error = caught
+            feed.end(error)
+
+        context = copy_context()  # Event handlers must not inherit a caller's span or account.
+
+        def piggyback(entries: Sequence[RaftEntry]) -> None:
+            if not (nursery.cancel_scope.cancel_called or self._needs_snapshot):
+                try:
+                    context.run(self._apply_entries, entries)
+                except MicroosError as error:
+                    feed.end(error)
+                self._applied_moved.unpark_all()
+
+        async with trio.open_nursery() as nursery:
+            self._following, self._piggyback = nursery.cancel_scope, piggyback
+            nursery.start_soon(call)
+            nursery.start_soon(self._keep_probing, member, feed)
+            error: MicroosError | None = None
+            try:
+                await self._apply(feed, member, token, probed_at, read_index)
+            except MicroosError as caught:
+                error = caught
+            nursery.cancel_scope.cancel()
+        if error is not None:
+            raise error
+
+    async def _keep_probing(self, member: NodeId, feed: ItemReceiver[FeedResponse]) -> None:
+        """End the feed as soon as the member fails to confirm that our state is up to date."""
+        while True:
+            # Align with whole seconds to coalesce timer wakeups in an idle process.
+            await self._clock.sleep_until(next_second(self._probed_at + PROBE_INTERVAL - 1.0))
+            self._probed_at = self._clock.now()
+            if self.source is None:
+                # A snapshot is still being transferred, so the state is already marked stale.
+                continue
+            try:
+                if self.stream.is_lagging or not await self._probe(member):
+                    await self._catch_up(member)
+            except MicroosError as error:
+                feed.end(UnavailableError(str(error)))
+                return
+            commands, self._commands = self._commands, 0
+            may_move = commands >= BUSY_COMMANDS and self._probed_at >= self._move_after
+            if may_move and self.leader is not None and self.leader != member:
+                await self._move_to(self.leader)
+
+    async def _probe(self, member: NodeId) -> bool:
+        """Return whether the state is up to date, or False if it is still arriving.
+
+        Raises:
+            MicroosError: If the member has failed.
+        """
+        started = self._probed_at
+        deadline = started + self.stream.timeout
+        try:
+            reply = await self._calls.attempt(member, PROBE, b"", deadline)
+            # The origin's number lags behind the registry's until the new snapshot is loaded.
+            if await self._wait_applied(decode_index(reply.body), deadline, self._origin.history):
+                self.freshness.confirm(started)
+                return True
+            raise UnavailableError("the state stream from the member is lagging")
+        except MicroosError:
+            if self._clock.now() < deadline or not self.stream.is_receiving:
+                raise
+        return False
+
+    async def _catch_up(self, member: NodeId) -> None:
+        """Report the state as stale until a probe's index arrives in time again.
+
+        Raises:
+            MicroosError: If the member has failed, or its stream can't keep up.
+        """
+        stream = self.stream
+        stream.is_lagging, self.leader = True, None
+        self.freshness.reset()
+        lag, setbacks = inf, 0
+        while lag > self.stream.timeout:
+            if setbacks == SETBACKS_MAX:
+                raise UnavailableError(f"this node keeps falling behind; {SLOW_LINK}")
+            started = self._probed_at = self._clock.now()
+            try:
+                reply = await self._calls.attempt(member, PROBE, b"", started + STALL_TIMEOUT)
+            except MicroosError:
+                if self._clock.now() < started + STALL_TIMEOUT or not stream.is_receiving:
+                    raise
+                continue  # The response is queued behind a very large entry.
+            index = decode_index(reply.body)
+            while self.machines.applied < index:
+                stalls_at = max(started, stream.received_at) + STALL_TIMEOUT
+                if self._clock.now() >= stalls_at:
+                    raise UnavailableError("the state stream from the member has stalled")
+                with self._clock.timeout_at(stalls_at):
+                    await self._applied_moved.park()
+            self.freshness.confirm(started)
+            before, lag = lag, self._clock.now() - started
+            setbacks = setbacks + 1 if lag > before else 0
+        stream.is_lagging, self.leader = False, stream.leader
+        self.sessions.notify()
+
+    async def _move_to(self, leader: NodeId) -> None:
+        """End the current stream in favor of the leader's, if it is reachable and has room."""
+        deadline = self._probed_at + VACANCY_TIMEOUT
+        with suppress(MicroosError):  # The current member still works, so just stay with it.
+            reply = await self._calls.attempt(leader, VACANCY, b"", deadline)
+            if decode_vacancy(reply.body):
+                self._next_member = leader
+                # Don't oscillate if the leader's stream turns out not to work.
+                self._move_after = self._clock.now() + FAILED_MEMBER_BACKOFF
+                self._following.cancel()
+
+    async def _apply(
+        self,
+        feed: ItemReceiver[FeedResponse],
+        member: NodeId,
+        token: str,
+        probed_at: float,
+        read_index: Index,
+    ) -> None:
+        """Apply a stream's messages, given the time and result of the probe that preceded it."""
+        chunks: list[bytes] = []
+        size, started_at = 0, inf
+        expand = partial(expand_view, {})
+        async for message in feed:
+            self._check_cluster_version()
+            self.stream.message_at = self._clock.now()
+            match message:
+                case FeedHistoryReplaced():
+                    self._abandon_history(message)
+                case FeedSnapshotChunk():
+                    if not chunks:
+                        started_at = self._clock.now()
+                    elif (
+                        self._clock.now() > started_at + self.stream.timeout and not self._is_added
+                    ):
+                        self.stream.is_lagging, self.leader = True, None  # It is outdated already.
+                    chunks.append(message.data)
+                    size += len(message.data)
+                    if size > limits.SNAPSHOT_MAX:
+                        raise RemoteProtocolError("the snapshot exceeds the size limit")
+                    if message.is_last and message.mark is not None:
+                        if not self._is_added or message.mark.index < self.machines.applied:
+                            raise RemoteProtocolError("received an unexpected full snapshot")
+                        CompositeMachine(1, self._parts.machines.all).check_snapshot(
+                            message.mark, chunks
+                        )
+                        self._full_snapshot = message, chunks
+                        return
+                    if message.is_last:
+                        before = self._origin.cluster, self.machines.epoch
+                        if (
+                            not (self._needs_snapshot or self._parts.local.is_untrusted)
+                            and before == (message.cluster, message.epoch)
+                            and message.index <= self.machines.applied
+                        ):
+                            chunks, size = [], 0  # Piggybacked entries have overtaken it.
+                            continue
+                        self.machines.epoch = message.epoch
+                        self._needs_snapshot = True
+                        if self._parts.local.is_untrusted:
+                            events = self.machines.load_views(chunks, expand)
+                            self._tokens.loaded = token
+                        else:
+                            self.machines.restore(chunks)
+                            events = self.machines.restored()
+                        self._needs_snapshot = False
+                        chunks, size = [], 0
+                        self._origin.loaded(message.cluster)
+                        self._has_state.set()
+                        for machine, event in events:
+                            self._parts.machines.dispatch(machine, event)
+                case FeedEntries():
+                    if self._needs_snapshot:
+                        raise RemoteProtocolError("expected a snapshot, got entries")
+                    if self.source != member:
+                        self.source = member
+                        self.requests.cancel(keep=member)
+                    self._origin.pin()
+                    self._apply_entries(message.entries)
+                    if self.machines.applied >= read_index:
+                        self.freshness.confirm(probed_at)
+                    self.stream.leader = message.leader or None
+                    hides_leader = self.stream.is_lagging and not self._is_added
+                    if self.stream.leader != self.leader and not hides_leader:
+                        self.leader = self.stream.leader
+                        self.sessions.notify()
+                    if self._is_added:
+                        self._applied_moved.unpark_all()
+                        return
+            self._applied_moved.unpark_all()
+
+    def _abandon_history(self, notice: FeedHistoryReplaced) -> None:
+        """Stop relying on the state. The leases can't wait for the snapshot, which may be large."""
+        self._needs_snapshot = True
+        self.source = None
+        self.freshness.reset()
+        if self._origin.abandon(notice, self.machines):
+            self.sessions.end()
+
+    def _apply_entries(self, entries: Sequence[RaftEntry]) -> None:
+        for entry in entries:
+            if entry.index > self.machines.applied:  # The stream can repeat piggybacked entries.
+                self._check_cluster_version()
+                self.machines.check_next(entry)
+                for machine, event in self.machines.apply(entry).events:
+                    self._parts.machines.dispatch(machine, event)
+
+    def _check_cluster_version(self) -> None:
+        if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
+            raise UnavailableError(
+                f"the cluster is at version {self.machines.cluster_version}, but this release of "
+                f"microos only supports versions up to {CLUSTER_VERSION}; upgrade this node"
+            )
+
+    async def wait_caught_up(self) -> None:
+        """Wait until this client has received its first snapshot."""
+        await self._has_state.wait()
+
+    def members_changed(self) -> None:
+        """Wake `run` if it is waiting for a member to follow."""
+        self._members_changed.set()
+
+    # The interface used by `SessionManager` and `ReplicatedLog`.
+
+    @property
+    def election_timeout(self) -> float:
+        return self._parts.local.settings.raft.election_timeout_max
+
+    def leads(self, term: Term | None = None) -> bool:
+        return False
+
+    def propose_as_leader(self, command: LogCommand) -> bool:
+        return False
+
+    async def submit(self, command: LogCommand, deadline: float) -> bytes:
+        """Commit a command through a member, and return its result once it is applied locally.
+
+        Retries reuse the same (session, sequence), so the command is applied at most once.
+
+        Raises:
+            NoQuorumError: If no member accepted the command in time, so it had no effect.
+            UncertainError: If the command was sent but timed out. It may still commit.
+        """
+        data, is_sent = encode(command), False
+        full: list[NodeId | None] = []
+        self._commands += 1
+        history = self._registry.history
+        while True:
+            if history != self._registry.history:
+                # The new history may have given the session's ID to another session.
+                if command.session:
+                    raise _replaced_after_sending() if is_sent else abandoned_error()
+                history = self._registry.history
+            member, following, piggyback = self.source, self._following, self._piggyback
+            # Concurrent responses would all carry the same entries, so the stream is cheaper.
+            applied = Index(0) if self._in_flight else self.machines.applied
+            body = encode(CommitRequest(data, applied))
+            try:
+                committed = decode_commit_response(await self._call_member(COMMIT, body, deadline))
+                break
+            except UncertainError:
+                is_sent = True
+            except UnavailableError:
+                pass
+            except RejectedError as error:
+                if (
+                    error.reason == "quota"
+                    and member not in full
+                    and len(self._parts.members.with_log()) > 1
+                ):
+                    full.append(member)
+                    following.cancel()  # The member's disk is full, so fail over to another.
+                elif not is_sent:  # An earlier attempt that was sent may still commit.
+                    raise
+            if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
+                if is_sent:
+                    raise UncertainError(
+                        "timed out waiting for a response after the command was sent: "
+                        f"{self.reason()}"
+                    )
+                raise NoQuorumError(f"the command was not sent: {self.reason()}")
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+        if committed.entries:
+            piggyback(committed.entries)
+        if not await self._wait_applied(committed.index, deadline, history):
+            if history != self._registry.history:
+                raise _replaced_after_sending()
+            raise UncertainError(
+                "the command was committed, but this node timed out waiting for the updated state"
+            )
+        return committed.result
+
+    async def barrier(self, deadline: float) -> Index:
+        """Wait until all earlier commits are applied locally, and return the read index.
+
+        Raises:
+            NoQuorumError: If no member confirms the read index in time.
+        """
+        while True:
+            started = self._clock.now()
+            history = self._registry.history
+            try:
+                index = decode_index(await self._call_member(BARRIER, b"", deadline))
+            except (UnavailableError, UncertainError) as error:
+                if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
+                    raise NoQuorumError(
+                        f"timed out waiting for a quorum to confirm the read: {error}"
+                    ) from error
+            else:
+                if await self._wait_applied(index, deadline, history):
+                    self.freshness.confirm(started)
+                    return index
+                if history == self._registry.history:
+                    raise NoQuorumError(
+                        "timed out waiting for this node to catch up with the cluster state"
+                    )
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+    async def _call_member(self, endpoint: str, body: bytes, deadline: float) -> bytes:
+        """Call an endpoint on the member that this client follows."""
+        if self.source is None:
+            raise UnavailableError(self.reason())
+        self._in_flight += 1
+        following, give_up_at = self._following, self._clock.now() + self.stream.timeout
+        try:
+            until = min(deadline, give_up_at)
+            return (await self._calls.attempt(self.source, endpoint, body, until)).body
+        except MicroosError as error:
+            # Don't fail over if the call timed out in the local send queue.
+            is_late = self._clock.now() >= give_up_at and not isinstance(error, OverloadedError)
+            if is_late and not self.stream.is_receiving:
+                following.cancel()  # The member is unresponsive, so fail over to another.
+            raise
+        finally:
+            self._in_flight -= 1
+
+    async def _wait_applied(self, index: Index, deadline: float, history: int) -> bool:
+        """Wait until an entry is visible to local reads.
+
+        Returns:
+            False if the deadline expires, or if the `history` that has the entry is replaced.
+        """
+        following, give_up_at = self._following, self._clock.now() + self.stream.timeout
+        while self.machines.applied < index or self._tokens.loaded != self._tokens.current:
+            if self._has_ended or history != self._registry.history:
+                return False
+            if self._tokens.requested != self._tokens.current and self.source is not None:
+                self._next_member, self._tokens.requested = self.source, self._tokens.current
+                self._following.cancel()  # Restart the stream with the new token.
+            with self._clock.timeout_at(min(deadline, give_up_at)) as scope:
+                await self._applied_moved.park()
+            if scope.cancelled_caught:
+                if self._clock.now() >= deadline:
+                    return False
+                if not self.stream.is_receiving:
+                    following.cancel()  # The member is lagging, so fail over to another.
+                give_up_at = inf
+        return history == self._registry.history
+
+    # Status.
+
+    def reason(self) -> str:
+        """Return a one-sentence explanation of why a command might not commit."""
+        stream = self.stream
+        if stream.member and (stream.is_lagging or (self.source is None and stream.is_receiving)):
+            name = self._parts.members.gossip.name_of(stream.member)
+            return f"this node is catching up with member {name}; {SLOW_LINK}"
+        if self.source is not None:
+            return f"member {self.source[:8]} did not respond"
+        return (
+            f"no member is streaming its state to this node{self.problem and f' ({self.problem})'}"
+        )
+
+    def status(self) -> RaftStatus:
+        applied = self.machines.applied
+        role = "client" if self._parts.local.settings.client else "observer"
+        return RaftStatus(role, 0, applied, applied, applied)
+
+    def queues(self) -> Iterator[QueueStatistics]:
+        yield QueueStatistics("client.commands", self._in_flight, limits.RPC_CALLS_MAX, "wait", 0)
+
+
+def _replaced_after_sending() -> UncertainError:
+    return UncertainError(
+        "the cluster's history was replaced after the command was sent; read the current state to "
+        "find out whether it took effect"
+    )

@@ -1,0 +1,77 @@
+"""Tracks which cluster, and which of its histories, a client's or observer's state came from."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from microos._base.types import pack_position
+from microos._cluster.consensus.feed.protocol import FeedHistoryReplaced
+from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.diagnostics import HistoryReplaced
+from microos.raft.composite import CompositeMachine
+
+
+class StateOrigin:
+    """The origin of the state that a `ClientGroup` holds.
+
+    Args:
+        on_cluster: See `ClientGroup`.
+    """
+
+    def __init__(self, parts: GroupParts, on_cluster: Callable[[bytes], None]) -> None:
+        self._registry = parts.machines
+        self._telemetry = parts.telemetry
+        self._on_cluster = on_cluster
+        self.cluster = b""
+        """The cluster's ID, or empty until there is a state."""
+        self.history = parts.machines.history
+        """The value of `MachineRegistry.history` that the state belongs to."""
+        self._is_pinned = False
+        self._notice: FeedHistoryReplaced | None = None
+        """The notice that the history was replaced, until the new state has been loaded."""
+
+    def pin(self) -> None:
+        """Reject the members of other clusters."""
+        if not self._is_pinned:
+            self._is_pinned = True
+            self._on_cluster(self.cluster)
+
+    def unpin(self) -> None:
+        """Accept the members of any cluster."""
+        if self._is_pinned:
+            self._is_pinned = False
+            self._on_cluster(b"")
+
+    def abandon(self, notice: FeedHistoryReplaced, machines: CompositeMachine) -> bool:
+        """Record and log that the history of `machines` was replaced. Return whether that is news.
+
+        A notice is repeated if a stream ends before its snapshot is complete.
+        """
+        if notice == self._notice:
+            return False
+        self._notice = notice
+        is_same_cluster = notice.cluster == self.cluster
+        is_later_epoch = is_same_cluster and notice.epoch > machines.epoch
+        if is_later_epoch:
+            reason = "the cluster was recovered, or restored from a backup"
+        elif is_same_cluster:
+            reason = "the voters have lost committed entries, as when a volume snapshot is restored"
+        else:
+            reason = "the members have formed a new cluster"
+        # A later epoch reuses no numbers, and it must leave the in-memory store intact.
+        if not is_later_epoch:
+            self._registry.history += 1
+            self._registry.forked_at = pack_position(notice.epoch, notice.forked_at)
+        self._telemetry.emit("node", HistoryReplaced(reason, machines.applied))
+        return True
+
+    def loaded(self, cluster: bytes) -> None:
+        """Record that a snapshot was loaded, and tell the features if it began a new history."""
+        if cluster != self.cluster:
+            self.cluster = cluster
+            self._is_pinned = False
+        self.pin()
+        self._notice = None
+        if self.history != self._registry.history:
+            self.history = self._registry.history
+            self._registry.history_replaced()

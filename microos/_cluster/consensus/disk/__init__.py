@@ -1,0 +1,1 @@
+"""What a member stores on disk, and the transfer of snapshots between members."""

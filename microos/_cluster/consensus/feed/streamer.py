@@ -1,0 +1,479 @@
+"""Streams the replicated state to the clients and observers that follow this member.
+
+Each follower (`client/`) receives a snapshot, followed by every entry that this member applies.
+Followers also submit their commands and read barriers through this module. An untrusted client
+receives its views (`views.py`) in place of snapshots and entries, and its commands are authorized.
+
+A follower that submits one command at a time receives the new entries with each response, which
+saves a stream message and its acknowledgement. The stream skips those entries once the next command
+acknowledges them, and otherwise repeats them after `RESEND_AFTER` seconds.
+
+Entries that only their submitter is waiting for, such as those of an uncontended lock, are batched
+so that their cost doesn't grow with the number of followers. After each message, a stream holds
+them back for `BATCH_INTERVAL` seconds. Any other entry ends the delay, and so does a command or
+read barrier from the stream's follower. An untrusted client also receives the handovers of
+contended locks in batches, unless it is waiting for a lock itself.
+
+Compaction spares the entries that an open stream has yet to send, up to `raft.catch_up_bytes`, so
+a follower on a slow link needs only one snapshot.
+
+A stream resumes at the follower's position only if that position is part of this member's history
+(`raft/lineage.py`). Otherwise it starts with `FeedHistoryReplaced`, which ends the follower's
+leases, so a member must have a majority's confirmation before it says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from weakref import ref
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.scopes import CancelScopes
+from microos._base.types import Index, NodeId, SessionId, is_untrusted, registered_id
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.consensus.feed.protocol import (
+    BARRIER,
+    COMMIT,
+    FEED,
+    IS_REPLACED,
+    PROBE,
+    PROBE_AGE,
+    VACANCY,
+    CommitResponse,
+    FeedEntries,
+    FeedHistoryReplaced,
+    FeedRequest,
+    FeedResponse,
+    FeedSnapshotChunk,
+    decode_commit_request,
+    decode_feed_request,
+)
+from microos._cluster.consensus.feed.views import ClientViews
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.consensus.member.group import MemberGroup
+from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.formation.join import ClusterFinder
+from microos._security.access import Actor, on_behalf_of
+from microos.errors import (
+    OverloadedError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+)
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import EntryKind, InitialCluster, RaftEntry, SnapshotMark, decode_command
+from microos.raft.lineage import first_replaced, tenure_at
+from microos.raft.log import entry_size
+from microos.raft.machine import TypedMachine
+
+FEED_WAIT = 1.0
+"""Seconds to delay members-only entries, so that they can be batched with client-visible ones."""
+
+FEED_WAIT_BYTES = limits.MIB
+"""Delayed entries are flushed when their total size reaches this many bytes.
+
+The limit is needed because members evict old entries from memory, so a client that fell too far
+behind would need a full snapshot.
+"""
+
+FEED_BYTES = 256 * limits.KIB
+"""The size limit for the entries in one message. A single larger entry is sent by itself."""
+
+BATCH_INTERVAL = 0.1
+"""The minimum seconds between a stream's messages, unless its follower may be waiting for one."""
+
+RESEND_AFTER = 0.05
+"""Seconds before the stream repeats piggybacked entries, in case their call was cancelled."""
+
+LEADER_STREAMS = 8
+"""The leader invites busy clients only while it has fewer streams than this, because each stream
+takes time away from replication.
+"""
+
+
+class _StreamProgress(msgspec.Struct):
+    """How much of the log one follower has received."""
+
+    position: Index
+    """The last index that was sent on the stream or acknowledged by a command."""
+    snapshot: Index = Index(0)
+    """The index of the last snapshot that the stream started to send."""
+    piggybacked: Index = Index(0)
+    """The last index that was sent with the response to a command."""
+    is_committing: bool = False
+    """Whether a command is in flight whose response can carry entries."""
+    wanted: Index = Index(0)
+    """The last index that must be sent without waiting for the next batch."""
+    batch_delay: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
+
+
+class _SharedSnapshot:
+    """A snapshot of the replicated state that is shared between concurrent streams."""
+
+    def __init__(self, machines: CompositeMachine, chunks: list[bytes]) -> None:
+        self.epoch = machines.epoch
+        self.index = machines.applied
+        self.chunks = chunks
+
+
+class StateStreamer:
+    """Serves the clients and observers that follow this member."""
+
+    def __init__(self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder) -> None:
+        local, calls, machines = parts.local, parts.transport.calls, parts.machines
+        self._registry = machines
+        self._access = parts.access_control.policy
+        self._gateway = parts.gateway
+        self._local = local
+        self._clock = local.runtime.clock
+        self._failover_timeout = parts.transport.links.timeouts.failover
+        self._log = log
+        self._finder = finder
+        self._members_only = machines.members_only
+        self._streams = CancelScopes()
+        self._progress: dict[NodeId, _StreamProgress] = {}
+        """The progress of each follower's newest stream."""
+        self._scan_cache: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
+        """The cache for `_last_client_entry`: the group, the last index scanned, the last index
+        that must be sent to clients, and the size in bytes of the entries after that index.
+        """
+        self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
+        """A weak reference to the latest snapshot, which lives while a stream is sending it."""
+        calls.serve(FEED, self._feed, while_draining=True)
+        calls.serve(COMMIT, self._commit, while_draining=True)
+        calls.serve(IS_REPLACED, self._is_replaced)
+        calls.serve(VACANCY, self._vacancy)
+        calls.serve(BARRIER, self._barrier, while_draining=True)
+        calls.serve(PROBE, self._probe, while_draining=True)
+        self._gateway.serve(COMMIT, self._commit_untrusted)
+        # The feed authenticates its client for every message, and the others return no data.
+        calls.untrusted_handlers |= {
+            FEED: self._feed,
+            VACANCY: self._vacancy,
+            BARRIER: self._barrier,
+            PROBE: self._probe,
+        }
+
+    async def end(self) -> None:
+        """End all streams, so that the followers fail over to other members."""
+        self._streams.cancel()
+
+    async def _commit(self, call: IncomingCall) -> bytes:
+        group = await self._log.wait_member(call.deadline)
+        request = decode_commit_request(call.body)
+        stream = self._progress.get(call.caller) if request.applied else None
+        if stream is None:
+            result = await group.submit_for_another(request.command, call)
+            return encode(CommitResponse(self._flush(group, call.caller), result))
+        stream.position = max(stream.position, min(request.applied, stream.piggybacked))
+        stream.is_committing = True
+        try:
+            result = await group.submit_for_another(request.command, call)
+        finally:
+            stream.is_committing = False
+        index = self._last_client_entry(group)
+        entries: tuple[RaftEntry, ...] = ()
+        first = group.consensus.raft.log.first_index
+        # Don't repeat entries that the stream is already delivering.
+        if max(stream.position, first - 1) <= request.applied < index:
+            entries = self._entries_after(group, request.applied)
+            stream.piggybacked = entries[-1].index
+        if not entries or entries[-1].index < index:
+            self._flush(group, call.caller)
+        return encode(CommitResponse(index, result, entries))
+
+    async def _commit_untrusted(self, call: IncomingCall) -> bytes:
+        data = decode_commit_request(call.body).command
+        command = decode_command(data)
+        session = SessionId(command.session)
+        with on_behalf_of(None):
+            group = await self._log.wait_member(call.deadline)
+            if session and session not in group.machines.sessions():
+                await group.barrier(call.deadline)  # It may have been opened on another member.
+        if session and session not in group.machines.sessions():
+            expired = group.machines.cached_result(session, command.sequence)
+            return encode(CommitResponse(self._flush(group, call.caller), expired or b""))
+        group.guard.check_untrusted(command, call.caller)
+        if command.machine:
+            machine = next((m for m in self._registry.all if m.number == command.machine), None)
+            if not isinstance(machine, TypedMachine):
+                self._access.reject(f"state machine {command.machine}", "it doesn't exist")
+            machine.authorize_encoded(command.body, self._access)
+        with on_behalf_of(None):
+            result = await group.submit_for_another(data, call)
+        return encode(CommitResponse(self._flush(group, call.caller), result))
+
+    async def _vacancy(self, call: IncomingCall) -> bytes:
+        return encode(self._log.leads() and len(self._streams) < LEADER_STREAMS)
+
+    async def _barrier(self, call: IncomingCall) -> bytes:
+        group = await self._log.wait_member(call.deadline)
+        await group.barrier(call.deadline)
+        return encode(self._flush(group, call.caller))
+
+    def _flush(self, group: MemberGroup, follower: NodeId) -> Index:
+        """Send a follower's pending batch now, and return the index that it must wait for."""
+        index = self._last_client_entry(group)
+        stream = self._progress.get(follower)
+        if stream is not None and stream.position < index:
+            stream.wanted = max(stream.wanted, index)
+            stream.batch_delay.cancel()
+        return index
+
+    async def _probe(self, call: IncomingCall) -> bytes:
+        # Time out before the client does, so that the client receives a descriptive error.
+        deadline = call.deadline - self._failover_timeout / 8
+        group = await self._log.wait_member(deadline)
+        freshness = group.freshness
+        if freshness.is_stale or self._clock.now() >= freshness.confirmed_at + PROBE_AGE:
+            await group.barrier(deadline)
+        return encode(self._last_client_entry(group))
+
+    async def _is_replaced(self, call: IncomingCall) -> bytes:
+        group = await self._log.wait_member(call.deadline)
+        follow = decode_feed_request(call.body)
+        notice = await self._check_history(group, follow)
+        # Members have their own way into another epoch (`formation/epochs.py`).
+        return encode(notice is not None and notice.epoch == follow.epoch)
+
+    async def _feed(self, call: IncomingCall) -> bytes:
+        if call.streams is None:
+            raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
+        follow = decode_feed_request(call.body)
+        views = ClientViews(self._registry, self._access) if is_untrusted(call.caller) else None
+        if views is not None and follow.needs_all:
+            raise UnauthorizedError("only members may receive a full snapshot")
+        group = await self._log.wait_member(self._clock.now() + self._failover_timeout)
+        if follow.needs_all:
+            # The joining node's Raft log must include any entries that it previously acknowledged.
+            await group.barrier(self._clock.now() + self._failover_timeout)
+        replaced = await self._check_history(group, follow)
+        can_resume = replaced is None and tenure_at(group.machines.tenures, follow.index)
+        position = follow.index if can_resume and not follow.needs_snapshot else Index(0)
+        results = call.streams.results
+        with self._open_stream(registered_id(call.caller)):
+            if replaced is not None:
+                await results.send(encode(replaced))
+            elif follow.needs_all:
+                for chunk in self._full_snapshot(group):
+                    await results.send(encode(chunk))
+                results.end()
+                await results.wait_arrived()
+                return b""
+            stream = self._progress[call.caller] = _StreamProgress(position)
+            readers = group.consensus.storage.readers
+            if views is None:
+                readers[results] = lambda: Index(max(stream.position, stream.snapshot) + 1)
+            try:
+                while True:
+                    leader = await self._wait_leader(group)
+                    if views is None:
+                        messages = self._next(group, stream.position, leader)
+                    else:
+                        client = await self._gateway.authenticate(call)
+                        messages = self._next_views(group, views, client, leader)
+                    stream.wanted = group.machines.applied  # A batch can span several messages.
+                    for message, after in messages:
+                        if isinstance(message, FeedSnapshotChunk):
+                            stream.snapshot = message.index
+                        await results.send(encode(message))
+                        stream.position = after
+                    if views is None:
+                        await self._wait_batch(group, stream, leader)
+                    else:
+                        await self._wait_view_batch(group, stream, views)
+                    await self._wait_due(group, stream, leader)
+            finally:
+                readers.pop(results, None)
+                if self._progress.get(call.caller) is stream:
+                    del self._progress[call.caller]
+        return b""
+
+    async def _check_history(
+        self, group: MemberGroup, follow: FeedRequest
+    ) -> FeedHistoryReplaced | None:
+        """Return the notice for a follower whose history has been replaced, or else None.
+
+        Raises:
+            UnavailableError: If this member can't tell, because it may be the one that is behind.
+        """
+        if not follow.cluster or self._includes(group.machines, follow):
+            return None
+        # The follower only applies committed entries. After a read barrier, this member has all of
+        # those too, unless the cluster has lost them.
+        await group.barrier(self._clock.now() + self._failover_timeout)
+        machines, cluster = group.machines, self._local.cluster_id
+        if self._includes(machines, follow):
+            return None
+        if follow.cluster != cluster:
+            return FeedHistoryReplaced(cluster, machines.epoch, Index(1))
+        # The voters of an epoch that has just ended still form a majority for a moment.
+        ours = InitialCluster(cluster, machines.epoch)
+        if follow.epoch > machines.epoch and self._finder.in_later_epoch(ours):
+            raise UnavailableError("this member has yet to join the client's cluster epoch")
+        forked_at = first_replaced(machines.tenures, follow.tenure)
+        return FeedHistoryReplaced(cluster, machines.epoch, forked_at)
+
+    def _includes(self, machines: CompositeMachine, follow: FeedRequest) -> bool:
+        """Return whether this member has applied the same entries as a follower, if not more."""
+        if (follow.cluster, follow.epoch) != (self._local.cluster_id, machines.epoch):
+            return False
+        # A follower that predates all known tenures is merely far behind, and gets a snapshot.
+        tenure = tenure_at(machines.tenures, follow.index)
+        return follow.index <= machines.applied and tenure in (None, follow.tenure)
+
+    def _open_stream(self, machine_id: NodeId) -> AbstractContextManager[trio.CancelScope]:
+        """Admit a stream. At the limit, the machine with the most streams has to give one up."""
+        if len(self._streams) >= limits.STATE_STREAMS_MAX:
+            streams = self._streams.by_tag()
+            busiest = max(streams.values(), key=len, default=[])
+            if len(busiest) <= len(streams.get(machine_id, ())) + 1:
+                raise OverloadedError(
+                    f"this member has reached its limit of {limits.STATE_STREAMS_MAX} concurrent "
+                    "state streams; try another member"
+                )
+            busiest[-1].cancel()
+        return self._streams.open(machine_id)
+
+    async def _wait_batch(
+        self, group: MemberGroup, stream: _StreamProgress, leader: NodeId
+    ) -> None:
+        """Wait for the next batch, or for an entry that the follower may be waiting for."""
+        awaited = max(stream.wanted, group.consensus.last_public)
+        if awaited <= stream.position and leader == group.leader:
+            with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
+                await group.consensus.wait_public_progress()
+
+    async def _wait_view_batch(
+        self, group: MemberGroup, stream: _StreamProgress, views: ClientViews
+    ) -> None:
+        """Like `_wait_batch`, for an untrusted client."""
+        with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
+            while stream.wanted <= stream.position and not (
+                group.consensus.last_public > stream.position
+                and views.is_urgent(group.machines, stream.position)
+            ):
+                await group.consensus.wait_public_progress()
+
+    async def _wait_due(self, group: MemberGroup, stream: _StreamProgress, leader: NodeId) -> None:
+        """Wait until there is something to send that no response is about to deliver."""
+        position = stream.position
+        while (position, leader) == (group.machines.applied, group.leader):
+            await group.consensus.wait_progress()
+        with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
+            while self._last_client_entry(group) <= position and leader == group.leader:
+                await group.consensus.wait_progress()
+        if not stream.is_committing and stream.piggybacked <= position:
+            return
+        with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
+            while True:
+                if stream.is_committing:
+                    await trio.lowlevel.checkpoint()  # Let the response go first if it is ready.
+                if self._last_client_entry(group) > stream.piggybacked or leader != group.leader:
+                    return
+                await group.consensus.wait_progress()
+
+    async def _wait_leader(self, group: MemberGroup) -> NodeId:
+        """Wait until a leader is known. A leaderless member may be partitioned from the cluster.
+
+        Raises:
+            UnavailableError: If no leader is known within the failover timeout.
+        """
+        with self._clock.timeout_at(self._clock.now() + self._failover_timeout):
+            while group.leader is None:
+                await group.consensus.wait_progress()
+        if group.leader is None:
+            raise UnavailableError(group.reason())
+        return group.leader
+
+    def _next(
+        self, group: MemberGroup, position: Index, leader: NodeId
+    ) -> Iterator[tuple[FeedResponse, Index]]:
+        """Yield the messages after `position`, each paired with the resulting stream position."""
+        log = group.consensus.raft.log
+        if not position or position + 1 < log.first_index:
+            # The requested entries are no longer in memory, so send a snapshot instead.
+            snapshot = self._snapshot_after(position, group.machines, log.first_index)
+            for chunk in self._chunks(snapshot):
+                yield chunk, snapshot.index if chunk.is_last else position
+            yield FeedEntries(leader, ()), snapshot.index
+        else:
+            entries = self._entries_after(group, position)
+            yield FeedEntries(leader, entries), entries[-1].index if entries else position
+
+    def _next_views(
+        self, group: MemberGroup, views: ClientViews, client: Actor, leader: NodeId
+    ) -> Iterator[tuple[FeedResponse, Index]]:
+        machines = group.machines
+        snapshot = _SharedSnapshot(machines, views.changes(machines, client))
+        messages: list[FeedResponse] = [*self._chunks(snapshot), FeedEntries(leader, ())]
+        for message in messages:
+            yield message, snapshot.index
+
+    def _entries_after(self, group: MemberGroup, position: Index) -> tuple[RaftEntry, ...]:
+        log, applied = group.consensus.raft.log, group.machines.applied
+        entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
+        return tuple(map(self._for_client, entries))
+
+    def _full_snapshot(self, group: MemberGroup) -> Iterator[FeedSnapshotChunk]:
+        machines = group.machines
+        term = group.consensus.raft.log.term(machines.applied)
+        if term is None:
+            raise UnavailableError("this member is waiting for a newer snapshot from the leader")
+        mark = SnapshotMark(machines.applied, term, machines.configuration, machines.time)
+        return self._chunks(_SharedSnapshot(machines, machines.snapshot()), mark)
+
+    def _chunks(
+        self, snapshot: _SharedSnapshot, mark: SnapshotMark | None = None
+    ) -> Iterator[FeedSnapshotChunk]:
+        cluster, epoch, index = self._local.cluster_id, snapshot.epoch, snapshot.index
+        *chunks, last = snapshot.chunks
+        for data in chunks:
+            yield FeedSnapshotChunk(cluster, epoch, index, data, False)
+        yield FeedSnapshotChunk(cluster, epoch, index, last, True, mark)
+
+    def _last_client_entry(self, group: MemberGroup) -> Index:
+        """Return the index of the last applied entry that must be sent to clients without delay."""
+        log, applied = group.consensus.raft.log, group.machines.applied
+        searched, last, newest, size = self._scan_cache
+        if searched is not group or last + 1 < log.first_index:
+            last = newest = Index(log.first_index - 1)  # Earlier entries are no longer in memory.
+            size = 0
+        if last < applied:
+            for entry in log.slice(Index(last + 1), applied):
+                size += entry_size(entry)
+                if self._concerns_clients(entry) or size >= FEED_WAIT_BYTES:
+                    newest, size = entry.index, 0
+            last = applied
+        self._scan_cache = group, last, newest, size
+        return newest
+
+    def _concerns_clients(self, entry: RaftEntry) -> bool:
+        # The first element of an encoded `LogCommand` is the state machine number.
+        return entry.kind != EntryKind.COMMAND or entry.data[1] not in self._members_only
+
+    def _for_client(self, entry: RaftEntry) -> RaftEntry:
+        """Strip the command body from an entry if it targets a members-only state machine."""
+        if self._concerns_clients(entry):
+            return entry
+        command = msgspec.structs.replace(decode_command(entry.data), body=b"")
+        return msgspec.structs.replace(entry, data=encode(command))
+
+    def _snapshot_after(
+        self, position: Index, machines: CompositeMachine, first: Index
+    ) -> _SharedSnapshot:
+        """Return a snapshot recent enough for the in-memory log to continue from it."""
+        snapshot = self._snapshot()
+        if (
+            snapshot is None
+            or snapshot.epoch != machines.epoch
+            or snapshot.index < max(position, first - 1)
+        ):
+            snapshot = _SharedSnapshot(machines, machines.snapshot(self._members_only))
+            self._snapshot = ref(snapshot)
+        return snapshot

@@ -1,0 +1,124 @@
+"""Computes the part of the replicated state that one untrusted client may read.
+
+Log entries can't simply be filtered, because a state machine that misses commands diverges. Such a
+client therefore never applies entries. It receives each machine's `view`, and receives it again
+whenever the view changes because of a command, the policy or the client's token.
+
+A view is sent as a delta, so that a small write to a large state doesn't saturate a slow link. The
+member cuts each view into blocks at boundaries that depend only on the content, and remembers just
+their digests. Source: Muthitacharoen et al., "A Low-bandwidth Network File System" (SOSP 2001).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import sha256
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.hashing import xxh3
+from microos._base.types import Index, NodeId
+from microos._cluster.consensus.feed.protocol import ViewDelta
+from microos._cluster.consensus.machines import MachineRegistry
+from microos._security.access import Actor, Authorizer, on_behalf_of
+from microos.raft.composite import CompositeMachine
+from microos.raft.machine import TypedMachine
+
+BLOCK_BYTES = 4 * limits.KIB
+"""The average size of a block of small values. A larger value is a block of its own."""
+
+DEPTH_MAX = 4
+"""How many levels of nested containers are split into their elements."""
+
+_CONTAINERS = {
+    **{0x90 + count: (1, 1) for count in range(16)},
+    **{0x80 + count: (1, 2) for count in range(16)},
+    0xDC: (3, 1),
+    0xDD: (5, 1),
+    0xDE: (3, 2),
+    0xDF: (5, 2),
+}
+"""The header size and the values per element of MessagePack's arrays and maps, by type byte."""
+
+_decode_values = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+class ClientViews:
+    """Tracks the views that one stream has sent."""
+
+    def __init__(self, registry: MachineRegistry, access: Authorizer) -> None:
+        self._access = access
+        self._machines = [
+            machine
+            for machine in registry.all
+            if isinstance(machine, TypedMachine) and machine.number not in registry.members_only
+        ]
+        self._inputs: dict[int, object] = {}
+        """What each machine's last view was computed from."""
+        self._digests: dict[int, bytes] = {}
+        self._blocks: dict[int, dict[bytes, int]] = {}
+        """The offset of each block in each machine's last view, keyed by the block's digest."""
+        self._urgent: dict[int, bool] = {}
+
+    def is_urgent(self, machines: CompositeMachine, position: Index) -> bool:
+        """Return whether a change after `position` must not wait for the client's next batch."""
+        changes = machines.changed_at.items()
+        return any(index > position and self._urgent.get(number) for number, index in changes)
+
+    def changes(self, machines: CompositeMachine, client: Actor) -> list[bytes]:
+        """Return the chunks that bring the client up to date. Cost: O(changed machines' state)."""
+        access, views = self._access, {}
+        for machine in self._machines:
+            number = machine.number
+            changes = machines.changed_at.get(number), machine.view_version
+            inputs = changes, access.policy, access.mode, client
+            if self._inputs.get(number) == inputs:
+                continue
+            self._inputs[number] = inputs
+            self._urgent[number] = machine.is_urgent_for(client.client)
+            with on_behalf_of(client):
+                view = encode(machine.view(access))
+            if (digest := sha256(view).digest()) != self._digests.get(number):
+                delta, self._blocks[number] = view_delta(view, self._blocks.get(number, {}))
+                self._digests[number], views[number] = digest, encode(delta)
+        return machines.view_chunks(NodeId(client.client), views)
+
+
+def view_delta(view: bytes, known: dict[bytes, int]) -> tuple[ViewDelta, dict[bytes, int]]:
+    """Return a view's delta against the `known` blocks, and its own blocks for the next call."""
+    delta: ViewDelta = []
+    blocks: dict[bytes, int] = {}
+    start = 0
+    for end in (*_boundaries(memoryview(view), 0, DEPTH_MAX), len(view)):
+        if end == start:
+            continue
+        block = view[start:end]
+        digest = sha256(block).digest()
+        blocks[digest], start = start, end
+        if (offset := known.get(digest)) is None:
+            delta.append(block)
+        elif delta and isinstance(last := delta[-1], tuple) and last[1] == offset:
+            delta[-1] = last[0], offset + len(block)
+        else:
+            delta.append((offset, offset + len(block)))
+    return delta, blocks
+
+
+def _boundaries(value: memoryview, offset: int, depth: int) -> Iterator[int]:
+    """Yield the block boundaries in a MessagePack value that starts at `offset`."""
+    if len(value) <= BLOCK_BYTES or not depth or value[0] not in _CONTAINERS:
+        return
+    header, width = _CONTAINERS[value[0]]
+    count = width * (int.from_bytes(value[1:header]) if header > 1 else value[0] & 0xF)
+    offset += header
+    # A map is laid out like an array of its keys and values.
+    for element in _decode_values(b"\xdd" + count.to_bytes(4) + value[header:]):
+        size = len(element)
+        if size > BLOCK_BYTES:
+            yield offset
+            yield from _boundaries(memoryview(element), offset, depth - 1)
+        offset += size
+        if size > BLOCK_BYTES or xxh3(memoryview(element)) % BLOCK_BYTES < size:
+            yield offset

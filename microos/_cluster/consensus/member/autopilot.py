@@ -1,0 +1,116 @@
+"""Lets the leader reconfigure the Raft group as nodes join, leave or fail.
+
+`raft/autopilot.py` computes the next change as a pure function of the leader's view. This module
+calls that function periodically and proposes the resulting change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import trio
+
+from microos._base.clock import Clock
+from microos._base.codec import encode
+from microos._base.types import NodeId
+from microos._cluster.consensus.member.driver import RaftDriver
+from microos.raft.autopilot import (
+    AutopilotInput,
+    LeadershipTransfer,
+    ReplicationStatus,
+    common_cluster_version,
+    next_action,
+)
+from microos.raft.entry import ConfigurationChange, LogCommand
+from microos.raft.health import MemberHealth
+from microos.raft.sessions import RaiseClusterVersion
+from microos.settings import RaftSettings
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class AutopilotDriver:
+    """Runs the autopilot while this node is the leader."""
+
+    clock: Clock
+    settings: RaftSettings
+    node_id: NodeId
+    consensus: RaftDriver
+    members: Callable[[], dict[NodeId, MemberHealth]]
+
+    def __post_init__(self) -> None:
+        self._notified = trio.Event()
+        self._healthy_since: float | None = None
+
+    def notify(self) -> None:
+        """Run the autopilot now, because the leader or a member has changed."""
+        self._notified.set()
+
+    async def run(self) -> None:
+        """Run the autopilot periodically on the leader, and more often during a reconfiguration."""
+        while True:
+            self._notified = trio.Event()
+            if not self.consensus.requests.leads():
+                self._healthy_since = None
+                await self._notified.wait()
+                continue
+            settings = self.settings
+            is_changing = self._propose_change()
+            interval = settings.heartbeat_interval if is_changing else settings.election_timeout_max
+            with self.clock.timeout_at(self.clock.now() + interval):
+                await self._notified.wait()
+
+    def _propose_change(self) -> bool:
+        """Propose the next configuration change, if any. Return True if a change is in progress."""
+        view = self._view()
+        change = next_action(view)
+        match change:
+            case ConfigurationChange():
+                self.consensus.change(change)
+            case LeadershipTransfer(to):
+                self.consensus.transfer(to)
+            case None if not view.pending and view.own_term_committed:
+                cluster_version = common_cluster_version(view.configuration, view.members)
+                if cluster_version > self.consensus.cluster_version:
+                    self.consensus.requests.propose_as_leader(
+                        LogCommand(0, 0, 0, 0, encode(RaiseClusterVersion(cluster_version)))
+                    )
+        return view.pending or change is not None
+
+    def _view(self) -> AutopilotInput:
+        now, raft = self.clock.now(), self.consensus.raft
+        configuration, leadership = raft.configuration, raft.leadership
+        assert leadership is not None
+        progress = {
+            node_id: ReplicationStatus(
+                follower.match,
+                now - heard < self.settings.election_timeout_max,
+                heard,
+            )
+            for node_id, follower in leadership.replication.progress.items()
+            if (heard := self.consensus.inbox.last_contact(node_id)) is not None
+        }
+        responsive = [
+            node_id
+            for node_id in configuration.voters
+            if node_id == self.node_id or (node_id in progress and progress[node_id].recent_active)
+        ]
+        healthy = 2 * len(responsive) > len(configuration.voters)
+        if not healthy:
+            self._healthy_since = None
+        elif self._healthy_since is None:
+            self._healthy_since = now
+        return AutopilotInput(
+            now=now,
+            me=self.node_id,
+            configuration=configuration,
+            members=self.members(),
+            progress=progress,
+            commit=raft.commit,
+            own_term_committed=raft.own_term_committed,
+            pending=leadership.transferee is not None or raft.applied < leadership.pending_change,
+            healthy_since=now if self._healthy_since is None else self._healthy_since,
+            dead_after=self.settings.dead_after,
+            desired=self.settings.voters,
+            log_replicas=self.settings.log_replicas,
+        )

@@ -1,0 +1,441 @@
+"""Runs a node's Raft core and carries out its effects.
+
+    frames, commands, reads ─▶ inbox ─┐          ┌▶ persist ──▶ write ──▶ BatchPersisted ─▶ inbox
+    BatchPersisted, EntriesApplied ───┤── turn ──┤▶ messages ─▶ links
+    deadline ─────────────────────────┘          ├▶ committed ▶ machines ─▶ results, events
+                                                 └▶ reads, diagnostic events
+
+The driver has three parts: `inbox.py` queues the core's input, `requests.py` holds the commands and
+reads that tasks are waiting for, and `disk/storage.py` writes the log and the snapshots.
+
+Each turn drains the whole inbox before it checks any timers, so a node that was paused reads its
+messages before it suspects anyone. Draining the inbox also provides group commit: all commands in a
+turn form one batch of entries, which requires only one message per follower and one disk write.
+
+The commit index is piggybacked on the next batch of entries, because many callers submit another
+command as soon as the previous one completes. The index is sent in a separate message (`announce`)
+only if no further entries follow. If only its submitter is waiting for an entry, as with an
+uncontended lock, the other followers learn of the commit up to `ANNOUNCE_DELAY` seconds later.
+
+Two tasks call `turn` and `write_queued`. The simulator's `cores` layer calls them from its event
+heap instead (`tests/sim/member.py`), and overrides only the methods under "Scheduling".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from math import inf
+
+import msgspec
+import trio
+
+from microos._base.alarm import Alarm
+from microos._base.codec import encode
+from microos._base.types import NodeId
+from microos._cluster.consensus.disk.snapshots import ReceivedSnapshot
+from microos._cluster.consensus.disk.storage import RaftStorage
+from microos._cluster.consensus.member.command_guard import CommandGuard
+from microos._cluster.consensus.member.inbox import RaftInbox
+from microos._cluster.consensus.member.requests import RaftRequests
+from microos._cluster.runtime import Runtime
+from microos._cluster.statistics import QueueStatistics
+from microos._net.wire import Channel
+from microos.errors import (
+    RemoteProtocolError,
+    StorageError,
+    UnavailableError,
+)
+from microos.raft.composite import CompositeMachine
+from microos.raft.core import Raft
+from microos.raft.diagnostics import BecameLeader, LeaderChanged, RaftDiagnostic
+from microos.raft.effects import RaftEffects
+from microos.raft.entry import (
+    BatchPersisted,
+    Configuration,
+    ConfigurationChange,
+    EntriesApplied,
+    PeerUnreachable,
+    PersistBatch,
+    RaftEntry,
+    SnapshotMark,
+    SnapshotSent,
+)
+from microos.raft.log import entry_size
+from microos.raft.messages import (
+    AppendRequest,
+    InstallSnapshot,
+    Message,
+    pack_for_epoch,
+)
+from microos.raft.sessions import CLUSTER_VERSION
+from microos.settings import RaftSettings
+
+CALLER_STEPS = 3
+"""The number of event loop iterations to wait for a caller to submit a follow-up command.
+
+A caller that acquires a lock and immediately releases it needs up to three iterations.
+"""
+
+ANNOUNCE_DELAY = 0.01
+"""Seconds for which a commit index that a follower isn't waiting for can await the next entries."""
+
+
+class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
+    """This node couldn't restore a snapshot from the leader, so its state is unchanged."""
+
+    _logged_as = ("warning", "snapshot_restore_failed")
+
+    node_id: NodeId
+    reason: str
+
+
+class RaftDriver:
+    """Runs one member's Raft core turn by turn, and carries out the effects.
+
+    Args:
+        send_snapshot: Transfers a snapshot to a node, and returns whether it arrived.
+        on_event: Called with the state machine's number and the event, in log order.
+        explain_unavailability: See `RaftRequests`.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        settings: RaftSettings,
+        raft: Raft,
+        machines: CompositeMachine,
+        storage: RaftStorage,
+        guard: CommandGuard,
+        *,
+        send: Callable[[NodeId, Channel, bytes], bool],
+        send_snapshot: Callable[[NodeId, InstallSnapshot], Awaitable[bool]],
+        on_event: Callable[[int, object], None],
+        on_diagnostic: Callable[[RaftDiagnostic], None],
+        explain_unavailability: Callable[[NodeId | None, Configuration], str],
+    ) -> None:
+        self._runtime = runtime
+        self._clock = clock = runtime.clock
+        self.raft = raft
+        self.storage = storage
+        self.inbox = RaftInbox(clock, raft, machines, storage, guard, self._schedule_turn)
+        self.requests = RaftRequests(
+            clock, settings, raft, machines, storage, self._schedule_turn, explain_unavailability
+        )
+        self._machines = machines
+        self._send = send
+        self._send_snapshot = send_snapshot
+        self._on_event = on_event
+        self._on_diagnostic = on_diagnostic
+
+        self._last_sent: tuple[Message | None, bytes] = None, b""
+        """The most recently sent message, and its frame."""
+        self._announcements: dict[NodeId, AppendRequest] = {}
+        """For each follower, a deferred empty `AppendRequest` that carries the commit index."""
+        self._delayed: dict[NodeId, AppendRequest] = {}
+        """Like `_announcements`, but deferred until `_delayed_until`."""
+        self._delayed_until = inf
+        self._has_woken_callers = False
+        """Whether local callers have just received results and may submit follow-up commands."""
+        self._arrived: dict[SnapshotMark, tuple[bytes, ...]] = {}
+        """Received snapshots to pass to the core in the next turn. It accepts at most one."""
+        self._alarm = Alarm(clock, lambda: self.deadline, self._wake)
+        self._is_turn_due = True
+        self._is_writing = False
+        self._is_awake = False
+        """Whether the current task will run the next turn, making a wakeup unnecessary."""
+        self._idle_workers = trio.lowlevel.ParkingLot()
+        self._progress = trio.Event()
+        self._public_progress = trio.Event()
+        self.last_public = machines.applied
+        """The last applied index that a node other than its submitter may be waiting for."""
+        self._nursery: trio.Nursery
+
+    # Input.
+
+    def arrived(self, snapshot: ReceivedSnapshot) -> None:
+        """Hand a fully received snapshot to the core, or drop it if the disk isn't writable.
+
+        Raises:
+            RemoteProtocolError: If this node can't restore the snapshot.
+        """
+        try:
+            self._machines.check_snapshot(snapshot.message.mark, snapshot.chunks)
+        except RemoteProtocolError as error:
+            self._runtime.observe("node", SnapshotRestoreFailed(snapshot.sender, str(error)))
+            raise
+        if self.storage.status == "ok":
+            self._arrived[snapshot.message.mark] = snapshot.chunks
+            self.inbox.post(snapshot.message, snapshot.sender)
+
+    # Requests.
+
+    def process_exited(self, node_id: NodeId, rank: int) -> None:
+        """Start an early election if a process that is known to have exited was the leader.
+
+        Args:
+            rank: This node's zero-based position among the remaining voters. It is used to stagger
+                their campaigns and avoid a split vote.
+        """
+
+        def campaign() -> None:
+            if self.raft.leader in (None, node_id) and self.storage.status == "ok":
+                self.raft.campaign(self._clock.now())
+                self._schedule_turn()
+
+        if self.raft.leader == node_id:
+            self.raft.forget_leader(self._clock.now())
+            self._clock.call_at(self._clock.now() + 0.005 * rank, campaign)
+
+    def change(self, change: ConfigurationChange) -> object:
+        """Propose a configuration change, and return the Raft core's result."""
+        outcome = self.raft.change(change, self._clock.now())
+        self._schedule_turn()
+        return outcome
+
+    def transfer(self, to: NodeId) -> None:
+        """Transfer leadership to another voter, if this node is the leader."""
+        self.raft.transfer(to, self._clock.now())
+        self._schedule_turn()
+
+    async def end(self) -> None:
+        """Wake all waiters and close the Raft log after `run` exits at the end of an epoch."""
+        self.requests.wake_all()
+        await self.storage.close()
+
+    # State.
+
+    @property
+    def has_active_leader(self) -> bool:
+        """Whether this member is the leader or has recently heard from it."""
+        return self.raft.has_active_leader(self._clock.now())
+
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version, as applied on this node."""
+        return self._machines.cluster_version
+
+    async def wait_progress(self) -> None:
+        """Wait until more entries or a snapshot have been applied, or the leader has changed."""
+        await self._progress.wait()
+
+    async def wait_public_progress(self) -> None:
+        """Like `wait_progress`, but ignore entries that only their submitters are waiting for."""
+        await self._public_progress.wait()
+
+    def queues(self) -> tuple[QueueStatistics, ...]:
+        capacity = self.requests.capacity
+        return self.inbox.statistics(), capacity.statistics(), self.storage.statistics()
+
+    # Scheduling.
+
+    async def run(self) -> None:
+        """Participate in the Raft group until cancelled, or until the storage fails."""
+        self._check_cluster_version()
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            self.storage.attach(nursery, self._schedule_turn)
+            nursery.start_soon(self._alarm.run)
+            nursery.start_soon(self._work)
+            nursery.start_soon(self._work)
+
+    async def _work(self) -> None:
+        """Run turns of the core and persist their output, until the storage fails.
+
+        Two tasks run this loop, so that one can continue processing while the other is writing to
+        disk. A batch therefore never has to wait for a task switch, either before or after its
+        write.
+        """
+        while self.storage.status != "failed":
+            if self._is_turn_due:
+                self._take_turn()
+                if self._is_turn_due:  # A large backlog is applied over several iterations.
+                    await trio.lowlevel.checkpoint()
+            elif self._announcements and not self._has_woken_callers:
+                self.announce()
+            elif self.storage.unwritten and not self._is_writing:
+                self._is_writing = True
+                try:
+                    await self.write_queued()
+                except (StorageError, OSError) as error:
+                    self._end(error)
+                self._is_writing = False
+            elif self._announcements:
+                self._has_woken_callers = False
+                for _ in range(CALLER_STEPS):
+                    await trio.lowlevel.checkpoint()
+            else:
+                await self._idle_workers.park()
+        self._nursery.cancel_scope.cancel()
+
+    def _schedule_turn(self) -> None:
+        """Schedule a call to `turn`."""
+        if not self._is_turn_due:
+            self._is_turn_due = True
+            if not self._is_awake:
+                self._idle_workers.unpark()
+
+    def _wake(self) -> None:
+        """Run a turn directly in the timer's task when a deadline expires."""
+        if not self._is_turn_due:
+            self._take_turn()
+            if self.storage.unwritten or self._announcements:
+                self._idle_workers.unpark()
+
+    def _take_turn(self) -> None:
+        self._is_turn_due = False
+        self.turn()
+        self._alarm.moved()
+
+    def announce(self) -> None:
+        """Send the commit index to followers that haven't already received it with new entries."""
+        announcements, self._announcements = self._announcements, {}
+        for node_id, message in announcements.items():
+            self._dispatch(node_id, message)
+
+    # A single iteration of the driver loop.
+
+    def turn(self) -> None:
+        """Process the inbox and any expired timers, and carry out the effects."""
+        now = self._clock.now()
+        self.inbox.drain(now)
+        if self.storage.compaction is not None:
+            # Defer compaction until this point, when the Raft core has been notified that the
+            # entries were applied.
+            self.storage.compact()
+        self.requests.propose(now)
+        self.requests.retry_reads(now)
+        self.raft.wake(now)
+        self._perform(self.raft.take())
+        self._arrived.clear()
+        if now >= self._delayed_until:
+            self._announcements |= self._delayed
+            self._delayed, self._delayed_until = {}, inf
+
+    @property
+    def deadline(self) -> float:
+        """The time of the next scheduled turn, on the node's clock. Input can trigger it sooner."""
+        return self.requests.next_retry(min(self.raft.deadline, self._delayed_until))
+
+    def _perform(self, effects: RaftEffects) -> None:
+        if effects.persist is not None:
+            self._persist(effects.persist)
+        announcements = {}
+        for node_id, message in effects.messages:
+            if isinstance(message, AppendRequest):
+                self._delayed.pop(node_id, None)
+                # Replication probes carry no commit index and must not be deferred, because the
+                # leader is waiting for the response.
+                if effects.committed and message.commit and not message.entries:
+                    announcements[node_id] = message
+                    continue
+                self._announcements.pop(node_id, None)
+            self._dispatch(node_id, message)
+        if effects.committed:
+            is_private = self._apply(effects.committed)
+            for node_id, message in announcements.items():
+                self._defer(node_id, message, is_private)
+        self.requests.complete_reads(effects)
+        for diagnostic in effects.diagnostics:
+            if isinstance(diagnostic, LeaderChanged | BecameLeader):
+                self.requests.retry_now()
+                self._report_progress()
+            self._on_diagnostic(diagnostic)
+
+    def _defer(self, node_id: NodeId, announcement: AppendRequest, is_private: bool) -> None:
+        now = self._clock.now()
+        if (
+            not is_private
+            or announcement.commit > self._machines.applied  # It also covers unknown entries.
+            or node_id in self._announcements
+            or self.inbox.has_proposed(node_id, since=now - self.raft.election_timeout)
+        ):
+            self._announcements[node_id] = announcement
+        else:
+            self._delayed[node_id] = announcement
+            self._delayed_until = min(self._delayed_until, now + ANNOUNCE_DELAY)
+
+    def _persist(self, persist: PersistBatch) -> None:
+        if persist.snapshot is not None:
+            chunks = self._arrived[persist.snapshot]
+            self.storage.add_snapshot(persist.snapshot, chunks)
+            self._machines.restore(chunks)
+            for machine, event in self._machines.restored():
+                self._on_event(machine, event)
+            self.requests.complete_restored()
+            self._report_progress()
+            self._check_cluster_version()
+        self.storage.unwritten.append(persist)
+
+    def _dispatch(self, node_id: NodeId, message: Message) -> None:
+        if isinstance(message, InstallSnapshot):
+            self._nursery.start_soon(self._transfer, node_id, message)
+            return
+        # Cache the encoding, because followers are often sent identical messages.
+        if message != self._last_sent[0]:
+            self._last_sent = message, pack_for_epoch(self._machines.epoch, encode(message))
+        if not self._send(node_id, Channel.RAFT, self._last_sent[1]):
+            self.inbox.post(PeerUnreachable(node_id))
+
+    async def _transfer(self, node_id: NodeId, message: InstallSnapshot) -> None:
+        ok = await self._send_snapshot(node_id, message)
+        self.inbox.post(SnapshotSent(node_id, ok))
+
+    def _apply(self, entries: Sequence[RaftEntry]) -> bool:
+        """Apply committed entries, and return whether only their submitters are waiting."""
+        is_private = True
+        for entry in entries:
+            done = self._machines.apply(entry)
+            is_private = is_private and done.is_private
+            self.storage.bytes_since_mark += entry_size(entry)
+            pending = self.requests.commands.get((done.session, done.sequence))
+            if pending is not None and done.result is not None:
+                pending.result = done.result
+                pending.done()
+                self._has_woken_callers = True
+            for machine, event in done.events:
+                self._on_event(machine, event)
+            if self._machines.cluster_version > CLUSTER_VERSION:
+                self._check_cluster_version()
+                return False
+        self.inbox.deliver(EntriesApplied(entries[-1].index))
+        self._report_progress(is_private)
+        self.storage.snapshot_if_due()
+        return is_private
+
+    def _check_cluster_version(self) -> None:
+        """Stop this member if the cluster version is higher than this release supports."""
+        cluster_version = self._machines.cluster_version
+        if cluster_version > CLUSTER_VERSION:
+            self._end(
+                UnavailableError(
+                    f"the cluster is at version {cluster_version}, but this release of microos "
+                    f"only supports versions up to {CLUSTER_VERSION}; upgrade this node"
+                )
+            )
+
+    def _report_progress(self, is_private: bool = False) -> None:
+        self._progress.set()
+        self._progress = trio.Event()
+        if not is_private:
+            self.last_public = self._machines.applied
+            self._public_progress.set()
+            self._public_progress = trio.Event()
+
+    # Storage.
+
+    async def write_queued(self) -> None:
+        """Write the queued batches and notify the core. Errors propagate from `RaftStorage`."""
+        batches = await self.storage.write_queued()
+        self._is_awake = True
+        for batch in batches:
+            self.inbox.deliver(BatchPersisted(batch.token))
+        self._is_awake = False
+
+    def _end(self, error: Exception) -> None:
+        """Stop this member permanently after a storage failure or an unsupported upgrade."""
+        reason = str(error)
+        if self._machines.cluster_version <= CLUSTER_VERSION:
+            reason = f"storage failure: {reason}; repair the disk and restart the node"
+        self.storage.set_status("failed", reason)
+        self.requests.wake_all()
+        self._schedule_turn()

@@ -1,0 +1,1 @@
+"""Sessions, which give nodes of every role leases and exactly-once commands."""

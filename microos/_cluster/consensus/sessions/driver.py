@@ -1,0 +1,442 @@
+"""Sessions, which a node registers in the log and renews, and which the leader expires.
+
+A session holds leases and provides exactly-once semantics for commands. The owning node and the
+leader each measure the session's TTL on their own monotonic clock, and the node considers the
+session expired earlier than the leader does:
+
+    node     sent ──────────────── ttl·(1 − drift) − margin ─▶ lost: locked blocks are cancelled
+    leader        arrived ────────────────────────── ttl ────▶ ExpireSessions is proposed
+
+The node therefore stops using a lock before another node can acquire it, provided that the two
+clock rates differ by less than `DerivedTimeouts.clock_drift_max`. Three rules ensure this:
+
+- The leader acknowledges a keep-alive only after completing a heartbeat round that started after
+  the keep-alive arrived, so a deposed leader never acknowledges one.
+- Once a session's expiry has been proposed, none of its keep-alives are acknowledged.
+- A lost session stays lost, even if an acknowledgement arrives later.
+
+A new leader resets every session's TTL when it commits its first entry, so repeated failovers could
+keep a dead session alive forever. To prevent that, the leader checkpoints a session's remaining
+time in the Raft log once the session hasn't been renewed for half its TTL. Further keep-alives for
+that session aren't acknowledged until the checkpoint's removal has been committed. Gossip suspicion
+neither ends nor extends a session.
+
+The node renews a session early enough to survive a lost message or an election
+(`renewal_interval`), and stops renewing it once no lock has used it for a full TTL. If the node can
+prove that its previous process has exited, opening a new session also ends the sessions of the
+previous process.
+
+A session that holds leases is renewed only if the application's event loop has just proved
+responsive. To the cluster, a hung event loop therefore looks like a suspended process.
+
+Keep-alives are sent directly to the leader. If the previous keep-alive wasn't acknowledged, or no
+leader is known, a second copy is relayed through another member, so that a single broken link
+doesn't cause a lease to expire. The route has no effect on safety, because the node measures the
+TTL from the moment it sent the keep-alive. Every keep-alive also probes its link, so that a
+silently dropped connection is replaced while most of the lease remains (`_net/resumption.py`).
+
+Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
+"""
+
+from collections.abc import Callable
+from math import ceil, inf, log
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.duration import DerivedTimeouts
+from microos._base.exceptions import MultiStepChange
+from microos._base.types import NodeId, SessionId
+from microos._cluster.consensus.ask_member.failover import MemberChooser
+from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.consensus.sessions.expiry import (
+    KeepAliveRequest,
+    KeepAliveResponse,
+    LogAccess,
+    SessionExpiry,
+)
+from microos._cluster.consensus.sessions.session import NodeSession, abandoned_error
+from microos._net.wire import Channel
+from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError
+from microos.raft.composite import CompositeMachine, MachineRestored
+from microos.raft.entry import LogCommand
+from microos.raft.machine import CommandRejected
+from microos.raft.sessions import (
+    OpenSession,
+    OpenSessionResult,
+    SessionEnded,
+    decode_system_result,
+)
+
+SUBMIT = "microos.submit"
+"""The leader's endpoint that commits a command for a node whose disk is full or stalled."""
+
+FORWARDER_BACKOFF = 30.0
+"""Seconds for which a member is avoided after it fails to relay a keep-alive."""
+
+EXACT_TTLS = 16
+TTL_STEP = 1.25
+"""The first `EXACT_TTLS` distinct TTLs each use a separate session. Any additional TTLs are rounded
+up to a power of `TTL_STEP`, so that locks with similar TTLs can share a session.
+"""
+
+_decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
+    KeepAliveRequest | KeepAliveResponse
+)
+
+
+class EventLoopHung(msgspec.Struct, frozen=True):
+    """The application's event loop is blocked, so its leases are about to expire."""
+
+    _logged_as = ("warning", "event_loop_hung")
+
+    advice: str = (
+        "leases on locks, leader elections and partitions cannot be renewed while the event loop "
+        "is blocked; move blocking calls to a worker thread or a synchronous (`def`) handler"
+    )
+
+
+class SessionManager:
+    """Opens and renews a node's sessions. The leader's side is delegated to `expiry`."""
+
+    def __init__(self, parts: GroupParts, consensus: LogAccess, machines: CompositeMachine) -> None:
+        self._runtime = runtime = parts.local.runtime
+        self._clock = runtime.clock
+        self._settings = parts.local.settings.raft
+        self._node = parts.local.node_id
+        self._boot = parts.local.boot
+        self._send = parts.transport.send_raft  # Renewals must overtake bulk transfers.
+        self._probe_link = parts.transport.links.probe
+        self._calls = parts.transport.calls
+        self._members = parts.members
+        self._registry = parts.machines
+        self._own: dict[float, NodeSession] = {}
+        """This node's sessions, keyed by TTL."""
+        self._opening = trio.Lock()
+        self._number = 0
+        self._sent: dict[int, tuple[float, NodeId]] = {}
+        """The send time and recipient of each keep-alive, keyed by its number."""
+        self._leader_is_silent = False
+        """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
+        self._forwarder: NodeId | None = None
+        """The member that relays keep-alives. It is replaced if a keep-alive isn't acknowledged."""
+        self._forwarders = MemberChooser(
+            self._clock, runtime.random("forwarders"), FORWARDER_BACKOFF
+        )
+        self._notified = trio.Event()
+        self._opened = trio.Event()
+        self._has_logged_hang = False
+
+        self.move(consensus, machines)
+
+    def move(self, consensus: LogAccess, machines: CompositeMachine) -> None:
+        """Switch to a different view of the same Raft group, because this node's role changed."""
+        self._consensus, self._machines = consensus, machines
+        self.expiry = SessionExpiry(
+            self._runtime, self._settings, consensus, machines, self._respond, self._probe_link
+        )
+
+    async def get(self, ttl: float, deadline: float) -> NodeSession:
+        """Return this node's session with the given TTL, opening one if necessary.
+
+        Args:
+            ttl: The TTL in seconds. A TTL shorter than two election timeouts is raised to that
+                minimum. If this node's locks use many distinct TTLs, the value is also rounded up
+                by at most 25%.
+            deadline: The deadline on the node's clock, in seconds.
+
+        Raises:
+            NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
+        """
+        ttl = max(ttl, self._timeouts.ttl_min)
+        session = self._usable(ttl)
+        if session is not None:
+            return session
+        with self._clock.timeout_at(deadline) as scope:
+            async with self._opening:
+                ttl = self._shared_ttl(ttl)
+                session = self._usable(ttl)
+                if session is None:
+                    session = await self._open(ttl, deadline)
+                    self._own[ttl] = session
+                    self._notified.set()
+                    self._opened.set()
+                return session
+        assert scope.cancelled_caught
+        raise NoQuorumError(f"timed out opening a session: {self._consensus.reason()}")
+
+    def _shared_ttl(self, ttl: float) -> float:
+        """Round `ttl` up if there are already too many distinct TTLs."""
+        if ttl in self._own or len(self._own) < EXACT_TTLS:
+            return ttl
+        return max(ttl, TTL_STEP ** ceil(log(ttl, TTL_STEP)))
+
+    def _usable(self, ttl: float) -> NodeSession | None:
+        session = self._own.get(ttl)
+        return None if session is None or session.lost else session
+
+    async def _open(self, ttl: float, deadline: float) -> NodeSession:
+        if len(self._own) >= limits.SESSION_WINDOW:
+            raise OverloadedError(
+                f"too many distinct lock TTLs are in use on this node ({len(self._own)}); use the "
+                "same TTL for multiple locks"
+            )
+        sent = self._clock.now()
+        nonce = self._runtime.random("sessions").randrange(1 << 62)
+        ended: tuple[SessionId, ...] = ()
+        if self._runtime.disk.predecessor_ended:
+            known = self._machines.sessions().items()
+            earlier = [s for s, i in known if i.node_id == self._node and i.boot != self._boot]
+            ended = tuple(earlier[: limits.SESSION_WINDOW])
+        body = encode(OpenSession(ttl, self._node, self._boot, ended))
+        result = await self._submit(LogCommand(0, 0, nonce, 0, body), deadline)
+        match decode_system_result(result):
+            case OpenSessionResult(session):
+                expiry = self._local_expiry(sent, ttl)
+                return NodeSession(session, ttl, expiry, self._clock.now, self._registry.history)
+            case CommandRejected() as rejection:
+                raise rejection.to_error()
+            case other:
+                raise AssertionError(f"expected an OpenSessionResult, got {other!r}")
+
+    def _local_expiry(self, sent: float, ttl: float) -> float:
+        return sent + self._timeouts.lease(ttl)
+
+    @property
+    def _timeouts(self) -> DerivedTimeouts:
+        return DerivedTimeouts(self._consensus.election_timeout)  # It grows with fsync latency.
+
+    async def submit(
+        self,
+        machine: int,
+        body: bytes,
+        session: NodeSession,
+        deadline: float,
+        *,
+        at_leader: bool = False,
+    ) -> bytes:
+        """Commit a command exactly once within a session, and return the encoded result.
+
+        Args:
+            machine: The state machine's number.
+            body: The encoded command.
+            session: One of this node's sessions.
+            deadline: The deadline on the node's clock, in seconds.
+            at_leader: Get the result from the leader, bypassing this node's disk. If no leader is
+                known, another member is used.
+        """
+        while session.in_flight >= limits.SESSION_WINDOW // 2:
+            with self._clock.timeout_at(deadline) as scope:
+                await session.freed.park()
+            if scope.cancelled_caught:
+                raise NoQuorumError(f"the command was not sent: {self._consensus.reason()}")
+        if session.history != self._registry.history:
+            raise abandoned_error()  # The new history may have given its ID to another session.
+        sequence = session.begin()
+        try:
+            command = LogCommand(machine, session.id, sequence, session.acknowledged, body)
+            if not at_leader:
+                return await self._submit(command, deadline)
+            leader = self._consensus.leader or self._choose_forwarder()
+            if leader is None:
+                raise NoQuorumError(f"the command was not sent: {self._consensus.reason()}")
+            return (await self._calls.attempt(leader, SUBMIT, encode(command), deadline)).body
+        finally:
+            session.finish(sequence)
+
+    async def _submit(self, command: LogCommand, deadline: float) -> bytes:
+        with MultiStepChange() as change:
+            while True:
+                consensus = self._consensus
+                try:
+                    return await consensus.submit(command, deadline)
+                except UncertainError:
+                    if consensus is self._consensus:
+                        raise
+                    change.progress = "the command was sent before this node's role changed"
+                except UnavailableError:
+                    if consensus is self._consensus:
+                        raise
+                # This node's role changed. Retrying is safe, because commands are deduplicated.
+
+    def notify(self) -> None:
+        """Renew the sessions now, because there is a new leader."""
+        self._notified.set()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Renew this node's sessions and, on the leader, expire those that aren't renewed."""
+        async with trio.open_nursery() as nursery:
+            self.expiry.nursery = nursery
+            task_status.started()
+            nursery.start_soon(self._keep_alive)
+            nursery.start_soon(self._watch_own)
+
+    async def _keep_alive(self) -> None:
+        """Renew all sessions in one message whenever any is due, retrying until acknowledged."""
+        while True:
+            has_new_leader = self._notified.is_set()
+            self._notified = trio.Event()
+            now = self._clock.now()
+            self._forget_unused()
+            own = self._own.values()
+            wake_at = min((self._next_attempt(session, now) for session in own), default=inf)
+            if any(has_new_leader or self._due_at(session) <= now for session in own):
+                renewable = await self._renewable(now + self._timeouts.renewal_retry)
+                if renewable:
+                    self._renew(tuple(session.id for session in renewable))
+            with self._clock.timeout_at(wake_at):
+                await self._notified.wait()
+
+    def _next_attempt(self, session: NodeSession, now: float) -> float:
+        """Return when to renew a session or, if that is already due, when to retry."""
+        due = self._due_at(session)
+        if due > now:
+            return due
+        return now + self._timeouts.renewal_backoff(now - due, session.deadline - now)
+
+    async def _renewable(self, deadline: float) -> list[NodeSession]:
+        """Return the sessions to renew, omitting those with leases if the event loop is hung."""
+        with self._clock.timeout_at(deadline) as scope:
+            await self._runtime.loop.probe()
+        own = [session for session in self._own.values() if not session.lost]
+        if not scope.cancelled_caught:
+            self._has_logged_hang = False
+            return own
+        now = self._clock.now()
+        if not self._has_logged_hang and any(
+            session.has_leases and session.deadline - now < session.ttl / 2 for session in own
+        ):
+            self._has_logged_hang = True
+            self._runtime.observe("node", EventLoopHung())
+        return [session for session in own if not session.has_leases]
+
+    def _forget_unused(self) -> None:
+        """Stop renewing sessions that have ended or are no longer used by any lock.
+
+        This bounds the number of sessions by the number of locks held. It also ensures that a lock
+        is eventually freed even if its release can't be committed.
+        """
+        for session in list(self._own.values()):
+            if session.is_unused:
+                session.end("expired")
+            if session.lost:
+                del self._own[session.ttl]
+
+    def _due_at(self, session: NodeSession) -> float:
+        """Return when the next renewal is due, based on the last acknowledged renewal."""
+        renewed = session.deadline - self._local_expiry(0.0, session.ttl)
+        return renewed + self._timeouts.renewal_interval(session.ttl)
+
+    def _renew(self, ids: tuple[SessionId, ...]) -> None:
+        leader = self._consensus.leader
+        if leader != self._node and (self._leader_is_silent or not leader):
+            forwarder, self._forwarder = self._choose_forwarder(), None
+            if forwarder is not None:
+                self._send_keep_alive(forwarder, ids)
+        if leader:
+            self._leader_is_silent = True
+            self._send_keep_alive(leader, ids)
+
+    def _choose_forwarder(self) -> NodeId | None:
+        """Return the last member to relay a keep-alive successfully, or choose a new one."""
+        members = [
+            node_id for node_id in self._members.with_log() if node_id != self._consensus.leader
+        ]
+        if self._forwarder in members:
+            return self._forwarder
+        chosen = self._forwarders.choose(members)
+        if chosen is not None:
+            # Assume failure until an acknowledgement arrives.
+            self._forwarders.report_failure(chosen)
+        return chosen
+
+    def _send_keep_alive(self, to: NodeId, ids: tuple[SessionId, ...]) -> None:
+        self._number += 1
+        self._sent[self._number] = self._clock.now(), to
+        while len(self._sent) > 128:
+            del self._sent[next(iter(self._sent))]
+        message = KeepAliveRequest(self._number, ids)
+        if to == self._node:
+            self.expiry.receive(message, self._node)
+        else:
+            self._send(to, Channel.SESSION, encode(message))
+
+    async def _watch_own(self) -> None:
+        """Expire each session at its deadline, even if no task is polling its status."""
+        while True:
+            self._opened = trio.Event()
+            live = [s for s in self._own.values() if not s.lost]
+            at = min((s.deadline for s in live), default=inf)
+            with self._clock.timeout_at(at):
+                await self._opened.wait()
+
+    def receive(self, body: bytes, sender: NodeId) -> None:
+        """Process a frame from the session channel.
+
+        Raises:
+            RemoteProtocolError: If the frame violates the protocol.
+        """
+        message, leader = _decode(body), self._consensus.leader
+        match message:
+            case KeepAliveRequest() if leader == self._node:
+                # A client must not be able to renew other nodes' sessions.
+                if not message.origin or sender in self._machines.configuration.members():
+                    self.expiry.receive(message, sender)
+            case KeepAliveRequest(origin="") if leader and leader != sender:
+                self._forward(message, leader, origin=sender)
+            case KeepAliveResponse(origin=""):
+                self._handle_response(message, sender)
+            case KeepAliveResponse() if sender == leader and message.origin != self._node:
+                self._forward(message, message.origin, origin=NodeId(""))
+            case _:
+                pass  # The session owner will resend the keep-alive.
+
+    def _forward(
+        self, message: KeepAliveRequest | KeepAliveResponse, to: NodeId, origin: NodeId
+    ) -> None:
+        self._send(to, Channel.SESSION, encode(msgspec.structs.replace(message, origin=origin)))
+
+    def _respond(self, response: KeepAliveResponse, to: NodeId) -> None:
+        if to == self._node:
+            self._handle_response(response, to)
+        else:
+            self._send(to, Channel.SESSION, encode(response))
+
+    def _handle_response(self, response: KeepAliveResponse, sender: NodeId) -> None:
+        sent, to = self._sent.get(response.number, (0.0, None))
+        if to != sender:
+            return
+        del self._sent[response.number]
+        if sender == self._consensus.leader:
+            self._leader_is_silent = False
+        else:
+            self._forwarder = sender
+        for session in self._own.values():
+            if session.id in response.renewed:
+                session.renew(self._local_expiry(sent, session.ttl))
+            elif session.id in response.gone:
+                session.end("expired")
+
+    def on_event(self, event: object) -> None:
+        """Process an event from the system state machine."""
+        if isinstance(event, MachineRestored):
+            known = self._machines.sessions()
+            self._lose(lambda each: each not in known)
+            return
+        self.expiry.on_event(event)
+        if isinstance(event, SessionEnded):
+            self._lose(lambda each: each == event.session)
+
+    def _lose(self, is_gone: Callable[[SessionId], bool]) -> None:
+        for session in list(self._own.values()):
+            if is_gone(session.id):
+                session.end("expired")
+
+    def end(self) -> None:
+        """End all of this node's sessions, because the Raft log that recorded them was replaced."""
+        for session in self._own.values():
+            session.end("expired")
+        self._own.clear()
+        self._sent.clear()  # A late response must not affect a new session with the same ID.

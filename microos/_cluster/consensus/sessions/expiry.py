@@ -1,0 +1,242 @@
+"""The leader's side of sessions: acknowledges keep-alives and expires unrenewed sessions.
+
+See `driver.py` for the session owner's side and for the rules that make leases safe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+from typing import Annotated, Protocol
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import Index, NodeId, SessionId, Term
+from microos._cluster.runtime import Runtime
+from microos.errors import NoQuorumError
+from microos.raft.composite import CompositeMachine
+from microos.raft.entry import LogCommand
+from microos.raft.sessions import (
+    CheckpointSession,
+    ExpireSessions,
+    SessionChanged,
+    SessionEnded,
+    SessionOpened,
+)
+from microos.settings import RaftSettings
+
+CONFIRM_TIMEOUT = 10
+"""Election timeouts for which the leader waits for a confirmation, before it drops a keep-alive.
+
+In an overloaded cluster, a heartbeat round can take several, and starting over would never succeed.
+"""
+
+
+class LogAccess(Protocol):
+    """The part of the Raft group that sessions use."""
+
+    @property
+    def leader(self) -> NodeId | None: ...
+    @property
+    def election_timeout(self) -> float: ...
+    @property
+    def waiting_reads(self) -> int: ...
+    def leads(self, term: Term | None = None) -> bool: ...
+    def reason(self) -> str: ...
+    async def submit(self, command: LogCommand, deadline: float) -> bytes: ...
+    async def barrier(self, deadline: float) -> Index: ...
+    def propose_as_leader(self, command: LogCommand) -> bool: ...
+
+
+_Ids = Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)]
+
+_Origin = Annotated[NodeId, msgspec.Meta(max_length=32)]
+
+
+class KeepAliveRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Renews sessions. The leader responds, and any other member forwards it to the leader."""
+
+    number: int
+    sessions: _Ids
+    origin: _Origin = NodeId("")
+    """The owner of the sessions, if a member has forwarded the message."""
+
+
+class KeepAliveResponse(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    number: int
+    renewed: _Ids
+    gone: _Ids
+    """The requested sessions that no longer exist in the replicated state."""
+    origin: _Origin = NodeId("")
+    """The node to which the receiver must forward this response."""
+
+
+@dataclass(eq=False, repr=False)
+class SessionExpiry:
+    """Tracks the deadlines of all nodes' sessions while this node is the leader.
+
+    Args:
+        respond: Sends a keep-alive response to the node that made the request.
+        probe_link: Checks the link to a silent node, which may be unable to dial a replacement.
+    """
+
+    _runtime: Runtime
+    _settings: RaftSettings
+    _consensus: LogAccess
+    _machines: CompositeMachine
+    _respond: Callable[[KeepAliveResponse, NodeId], None]
+    _probe_link: Callable[[NodeId], None]
+
+    def __post_init__(self) -> None:
+        self._clock = self._runtime.clock
+        self._term = Term(0)
+        self._leading = False
+        self._deadlines: dict[SessionId, float] = {}
+        self._unsettled: dict[SessionId, None] = {}
+        self._deadlines_moved = trio.Event()
+        self.nursery: trio.Nursery | None = None
+
+    def on_event(self, event: object) -> None:
+        """Process an event from the system state machine."""
+        match event:
+            case SessionOpened(session, info):
+                if self._leading:
+                    self._deadlines[session] = self._clock.now() + info.ttl
+                    self._deadlines_moved.set()
+            case SessionChanged(session):
+                self._unsettled.pop(session, None)
+                # Recheck the deadlines, because a session can't expire while an update to it is
+                # pending.
+                self._deadlines_moved.set()
+            case SessionEnded(session):
+                self._deadlines.pop(session, None)
+                self._unsettled.pop(session, None)
+
+    def lead(self, term: Term) -> None:
+        """Start tracking all sessions' deadlines, because this node became leader in `term`."""
+        self._term = term
+        self._leading = False
+        self._deadlines.clear()
+        self._unsettled.clear()
+        assert self.nursery is not None
+        self.nursery.start_soon(self._lead, term)
+
+    def receive(self, message: KeepAliveRequest, sender: NodeId) -> None:
+        """Acknowledge a keep-alive once a majority has confirmed that this node is the leader."""
+        # Respond even if this leader hasn't initialized its deadlines yet (`_leading`), because
+        # sessions are close to expiring after an election.
+        if self._consensus.waiting_reads >= limits.INBOX:
+            return  # The sender will retry.
+        if self._consensus.leads(self._term) and self.nursery is not None:
+            arrival = self._clock.now()
+            self.nursery.start_soon(self._acknowledge, message, sender, arrival, self._term)
+
+    async def _lead(self, term: Term) -> None:
+        while not await self._confirm(term):
+            if not self._consensus.leads(term):
+                return
+        now = self._clock.now()
+        for id, info in self._machines.sessions().items():
+            left = info.ttl if info.checkpoint is None else info.checkpoint
+            self._deadlines[id] = now + left
+        self._leading = True
+        while self._consensus.leads(term):
+            await self._sleep_until_due()
+            if (self._due() or self._silent()) and await self._confirm(term):
+                # Recompute both lists, because sessions may have been renewed while leadership was
+                # being confirmed.
+                self._expire(self._due())
+                self._checkpoint(self._silent())
+        if self._term == term:
+            self._leading = False
+
+    async def _confirm(self, term: Term) -> bool:
+        """Return whether a fresh heartbeat round confirms this node as the leader of `term`."""
+        if not self._consensus.leads(term):
+            return False
+        timeout = CONFIRM_TIMEOUT * self._consensus.election_timeout
+        try:
+            await self._consensus.barrier(self._clock.now() + timeout)
+        except NoQuorumError:
+            return False
+        return self._consensus.leads(term)
+
+    async def _sleep_until_due(self) -> None:
+        known = self._machines.sessions()
+        ends = [d for id, d in self._deadlines.items() if id not in self._unsettled]
+        silences = [
+            self._deadlines[id] - info.ttl / 2
+            for id, info in known.items()
+            if info.checkpoint is None and id in self._deadlines and id not in self._unsettled
+        ]
+        # Cap the sleep duration, so that we detect loss of leadership even if no session is due to
+        # expire.
+        far = self._clock.now() + 10 * self._settings.election_timeout_max
+        at = min([far, *ends, *silences])
+        self._deadlines_moved = trio.Event()
+        with self._clock.timeout_at(at):
+            await self._deadlines_moved.wait()
+        late = self._clock.now() - at
+        if late > self._settings.heartbeat_interval:
+            # The process was suspended, so extend the deadlines: unread keep-alives may still be in
+            # the socket buffers.
+            for id in self._deadlines:
+                self._deadlines[id] += late
+
+    def _due(self) -> tuple[SessionId, ...]:
+        """Return the sessions whose deadline has passed."""
+        now = self._clock.now()
+        return tuple(
+            id for id, d in self._deadlines.items() if d <= now and id not in self._unsettled
+        )[: limits.SESSION_WINDOW]
+
+    def _silent(self) -> tuple[SessionId, ...]:
+        """Return the sessions that need a checkpoint because half their TTL passed unrenewed."""
+        now = self._clock.now()
+        return tuple(
+            id
+            for id, info in self._machines.sessions().items()
+            if info.checkpoint is None
+            and id not in self._unsettled
+            and self._deadlines.get(id, inf) - info.ttl / 2 <= now
+        )[: limits.SESSION_WINDOW]
+
+    def _expire(self, due: tuple[SessionId, ...]) -> None:
+        if due and self._propose(ExpireSessions(due)):
+            self._unsettled.update(dict.fromkeys(due))
+
+    def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
+        now = self._clock.now()
+        for id in silent:
+            self._probe_link(self._machines.sessions()[id].node_id)
+            left = max(0.0, self._deadlines[id] - now)
+            if self._propose(CheckpointSession(id, min(left, self._machines.sessions()[id].ttl))):
+                self._unsettled[id] = None
+
+    def _propose(self, command: ExpireSessions | CheckpointSession) -> bool:
+        """Propose a command if this node is still the leader. The command is never forwarded."""
+        nonce = self._runtime.random("sessions").randrange(1 << 62)
+        return self._consensus.propose_as_leader(LogCommand(0, 0, nonce, 0, encode(command)))
+
+    async def _acknowledge(
+        self, message: KeepAliveRequest, sender: NodeId, arrival: float, term: Term
+    ) -> None:
+        if not await self._confirm(term):
+            return
+        known = self._machines.sessions()
+        gone = tuple(id for id in message.sessions if id not in known)
+        # Only the node that opened a session can renew it.
+        owner = message.origin or sender
+        own = [id for id in message.sessions if id in known and known[id].node_id == owner]
+        heard = [id for id in own if id not in self._unsettled]
+        renewed = tuple(id for id in heard if known[id].checkpoint is None)
+        for id in heard:
+            until = arrival + known[id].ttl
+            self._deadlines[id] = max(self._deadlines.get(id, -inf), until)
+            if known[id].checkpoint is not None and self._propose(CheckpointSession(id, None)):
+                self._unsettled[id] = None
+        self._respond(KeepAliveResponse(message.number, renewed, gone, message.origin), sender)

@@ -1,0 +1,125 @@
+"""The local state of a session: its validity and its sequence numbers (see `driver.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+import trio
+
+from microos._base.types import SessionId
+from microos.errors import NoQuorumError
+
+HISTORY_REPLACED = "history_replaced"
+"""The reason of the error that `abandoned_error` returns."""
+
+
+def abandoned_error() -> NoQuorumError:
+    """Return the error for a command whose session was opened in a replaced history."""
+    return NoQuorumError(
+        "the command was not sent: the cluster's history was replaced, which ended the command's "
+        "session; try again",
+        reason=HISTORY_REPLACED,
+    )
+
+
+class NodeSession:
+    """A session that this node owns."""
+
+    def __init__(
+        self, id: SessionId, ttl: float, deadline: float, now: Callable[[], float], history: int = 0
+    ) -> None:
+        self.id = id
+        self.history = history
+        """The value of `MachineRegistry.history` in which `id` is meaningful."""
+        self.ttl = ttl
+        self.deadline = deadline
+        """The time on the node's clock until which the session is guaranteed to be valid."""
+        self.released_at = inf
+        """When a lock was last released, on the node's clock, or infinity if none has been."""
+        self._now = now
+        self._ended = ""
+        self._sequence = 0
+        self._open: dict[int, None] = {}
+        self._on_lost: dict[object, Callable[[], None]] = {}
+        self.freed = trio.lowlevel.ParkingLot()
+
+    @property
+    def lost(self) -> str:
+        """Why the session ended (`expired` or `revoked`), or an empty string if it's still valid.
+
+        A lost session never becomes valid again.
+        """
+        if not self._ended and self._now() >= self.deadline:
+            self.end("expired")
+        return self._ended
+
+    def peek_lost(self) -> str:
+        """Like `lost`, but thread-safe, because it never runs the `on_lost` callbacks."""
+        return self._ended or ("expired" if self._now() >= self.deadline else "")
+
+    def renew(self, deadline: float) -> None:
+        """Extend the deadline, unless the session is lost."""
+        if not self.lost:
+            self.deadline = max(self.deadline, deadline)
+
+    def end(self, reason: str) -> None:
+        """End the session permanently, and run the `on_lost` callbacks."""
+        if self._ended:
+            return
+        self._ended = reason
+        for callback in list(self._on_lost.values()):
+            callback()
+
+    def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when the session is lost, and return a function that unregisters it."""
+        key = object()
+        self._on_lost[key] = callback
+        if self.lost:
+            callback()
+
+        def unregister() -> None:
+            self._on_lost.pop(key, None)
+            self.released_at = self._now()
+
+        return unregister
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether a lock, a waiter or a consumer is using the session."""
+        return bool(self._on_lost)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether a full TTL has passed since a lock last used the session."""
+        return not self._on_lost and self._now() >= self.released_at + self.ttl
+
+    # Sequence numbers, which provide exactly-once semantics for commands.
+
+    @property
+    def in_flight(self) -> int:
+        return len(self._open)
+
+    @property
+    def last_sequence(self) -> int:
+        """The most recently allocated sequence number."""
+        return self._sequence
+
+    def begin(self) -> int:
+        """Allocate the next sequence number."""
+        self._sequence += 1
+        self._open[self._sequence] = None
+        return self._sequence
+
+    def finish(self, sequence: int) -> None:
+        """Record that a sequence number will never be submitted again."""
+        del self._open[sequence]
+        self.freed.unpark()
+
+    @property
+    def acknowledged(self) -> int:
+        """The sequence number up to which all commands have finished.
+
+        The state machine can discard its cached results for those commands.
+        """
+        return next(iter(self._open), self._sequence + 1) - 1

@@ -1,0 +1,12 @@
+"""Decides in which thread code runs: the node's, the application's event loop, or the caller's.
+
+| Module | What it holds |
+|---|---|
+| `handle.py` | The objects through which an application uses its node. |
+| `iterator.py`, `watch.py` | Handles that yield values over time. |
+| `current_node.py` | Which node the running code belongs to. |
+| `portal/` | The way between the application's threads and the node's. |
+| `scheduler.py`, `*_scheduler.py` | The primitives on which calls run in each kind of thread. |
+
+A data path (`_cluster/data_path/`) is the kernel's RPC driver on one of these schedulers.
+"""

@@ -1,0 +1,521 @@
+"""The asyncio front end, in which a node's methods return awaitables for the application's loop.
+
+    async with microos.aio.open() as node:
+        await node.kv.bucket("carts").put("ann", ["book"])
+
+Handlers run in the application's event loop, so they can use asyncio libraries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+import signal
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from functools import partial
+from traceback import walk_tb
+from typing import Any
+
+import trio
+
+from microos._base import forks
+from microos._execution.handle import Handle, current_front_end, runs_in_caller
+from microos._execution.portal.activity import current_activity
+from microos._execution.portal.executor_jobs import ExecutorJobs
+from microos._execution.portal.portal import Portal, PortalRequest
+from microos._execution.portal.proxy import (
+    FrontEnd,
+    HeldBlock,
+    Proxy,
+    attach_failure_note,
+    block_starter,
+    make_proxy,
+    to_application,
+)
+from microos._execution.portal.threads import BlockingFrontEnd
+from microos.errors import MicroosError
+
+CANCEL_TIMEOUT = 5.0
+"""Seconds to wait for a cancelled coroutine to finish its cleanup, in case the cleanup hangs.
+Leases don't depend on this timeout (see `_execution/portal/activity.py`). During shutdown, the wait
+also ends when the grace period expires.
+"""
+
+CANCELLATION_WINDOW = 0.1
+"""Repeated cancellations within this many seconds are treated as one. `asyncio.run` cancels a task
+a second time if the main task cancelled it but didn't await it. That second cancellation must not
+abort a graceful shutdown, or data could be lost.
+"""
+
+
+class LoopMailbox:
+    """Queues functions for an event loop, waking it only once per batch.
+
+    Args:
+        wake: A function that schedules a callback in the event loop.
+    """
+
+    def __init__(self, wake: Callable[[Callable[[], None]], object]) -> None:
+        self._wake = wake
+        self._waiting: deque[Callable[[], object]] = deque()
+        self._is_woken = False
+
+    def post(self, function: Callable[[], object]) -> None:
+        """Schedule a function, which must not raise. Thread-safe."""
+        self._waiting.append(function)
+        if not self._is_woken:
+            self._is_woken = True
+            self._wake(self._run_waiting)
+
+    async def post_batched(self, function: Callable[[], object]) -> None:
+        """Like `post`, but let the node's other runnable tasks add to the batch first.
+
+        A wakeup releases the GIL, so the event loop would otherwise take each function on its own.
+        """
+        self._waiting.append(function)
+        if not self._is_woken:
+            self._is_woken = True
+            await trio.lowlevel.cancel_shielded_checkpoint()
+            self._wake(self._run_waiting)
+
+    def _run_waiting(self) -> None:
+        # Reset the flag first, so that any callback posted from now on triggers another wakeup.
+        self._is_woken = False
+        while self._waiting:
+            self._waiting.popleft()()
+
+
+def wake(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
+    """Schedule a function in an event loop, or call it directly if the loop is closed."""
+    try:
+        loop.call_soon_threadsafe(function)
+    except RuntimeError:
+        function()
+
+
+async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine in the node's thread, from an event loop that has no `AsyncioFrontEnd`."""
+    loop = asyncio.get_running_loop()
+    ended = loop.create_future()
+    request = portal.send(coroutine, partial(wake, loop, partial(_resolve, ended)))
+    try:
+        await ended
+    except asyncio.CancelledError:
+        request.cancel()
+        raise
+    return request.result()
+
+
+def wrong_loop_error() -> RuntimeError:
+    return RuntimeError(
+        "this node is bound to a different event loop; open a node in the current event loop, or "
+        "use microos.blocking from other threads"
+    )
+
+
+def _unshare(loop: Any) -> None:
+    """Replace the selector of an event loop that a forked child process has inherited.
+
+    Parent and child would otherwise share one epoll instance. When the child exits, `asyncio.run`
+    would unregister the wake-up socket for both processes, and the parent would stop receiving
+    results from its node.
+    """
+    # A child doesn't inherit a kqueue. Closing it later could hit the descriptor of its successor.
+    with suppress(OSError):
+        loop._selector.close()
+    loop._selector = selectors.DefaultSelector()
+    loop._ssock.close()
+    loop._csock.close()
+    loop._make_self_pipe()
+
+
+class AsyncioFrontEnd(FrontEnd):
+    """Connects an asyncio application to its node.
+
+    Args:
+        loop: The application's event loop.
+        threads: The `BlockingFrontEnd` for the application's other threads.
+    """
+
+    is_blocking = False
+    has_data_path = True
+    """Whether calls and store operations run in the loop. They don't in a simulated cluster."""
+
+    def __init__(
+        self, portal: Portal, loop: asyncio.AbstractEventLoop, threads: BlockingFrontEnd
+    ) -> None:
+        self._portal = portal
+        self.check_process, self.post = portal.check_process, portal.post
+        self.loop = loop
+        self._threads = threads
+        threads.is_in_event_loop = self.owns_running_loop
+        self._mailbox = LoopMailbox(partial(wake, loop))
+        if isinstance(loop, asyncio.SelectorEventLoop):
+            forks.close_in_children(loop, _unshare)
+
+    # Called by the application.
+
+    def owns_running_loop(self) -> bool:
+        return asyncio._get_running_loop() is self.loop
+
+    def wrap(self, handle: Any) -> Any:
+        """Return a proxy for a handle, if it needs one."""
+        if not handle._needs_proxy:
+            return handle
+        base = AsyncioBlockProxy if hasattr(handle, "__aenter__") else Proxy
+        if hasattr(handle, "__anext__"):
+            base = AsyncioIteratorProxy
+        return make_proxy(base, handle, self)
+
+    async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a handle's coroutine and return its result."""
+        if not runs_in_caller(coroutine):
+            return await self.submit(coroutine)
+        token = current_front_end.set(self)
+        try:
+            return await coroutine
+        except MicroosError:
+            # The error may have come without any wait, and a retry loop would starve other tasks.
+            await asyncio.sleep(0)
+            raise
+        finally:
+            try:
+                current_front_end.reset(token)
+            except ValueError:
+                pass  # The garbage collector is closing this coroutine, in another context.
+
+    async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        request, ended = self.send(coroutine)
+        try:
+            await ended
+        except asyncio.CancelledError:
+            request.cancel()
+            raise
+        return self.result(request)
+
+    def send(
+        self, coroutine: Coroutine[Any, Any, Any]
+    ) -> tuple[PortalRequest, asyncio.Future[None]]:
+        """Start a coroutine in the node's thread. Return the request and a completion future."""
+        if asyncio.get_running_loop() is not self.loop:
+            coroutine.close()
+            raise wrong_loop_error()
+        self._threads.check_thread(coroutine)
+        ended = self.loop.create_future()
+        post = partial(self._mailbox.post, partial(_resolve, ended))
+        return self._portal.send(coroutine, post), ended
+
+    def result(self, request: PortalRequest) -> Any:
+        """Return the result of a finished request, or raise its exception."""
+        value = request.result()
+        return self.wrap(value) if isinstance(value, Handle) else value
+
+    def run_now(self, function: Callable[[], Any]) -> Any:
+        """Run a short function in the node's thread, blocking the event loop until it returns."""
+        return self._threads.run_now(function)
+
+    # Called by the node.
+
+    def ping(self, respond: Callable[[], None]) -> None:
+        self._mailbox.post(partial(self._portal.post, respond))
+
+    async def run_function(self, function: Callable[[], Any]) -> Any:
+        async def run() -> Any:
+            return function()
+
+        return await self.adapt(run)()
+
+    def adapt(
+        self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
+    ) -> Callable[..., Awaitable[Any]]:
+        """Return an async function that runs `function` in the application's event loop."""
+
+        async def run(*arguments: Any) -> Any:
+            wrapped = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
+            call = _AsyncioCall(self.loop, partial(function, *wrapped), self._portal)
+            if current_activity.get() is None:
+                self._mailbox.post(call.start)
+            else:  # Work under a lease, such as durable events, favors throughput over latency.
+                await self._mailbox.post_batched(call.start)
+            try:
+                await call.ended.wait()
+            except trio.Cancelled:
+                self._mailbox.post(call.cancel)
+                await self._portal.wait_for_cleanup(call.ended, CANCEL_TIMEOUT)
+                raise
+            return call.result()
+
+        return run
+
+
+class _AsyncioCall:
+    """A coroutine function that runs in the application's event loop on behalf of a node task.
+
+    Args:
+        portal: The portal through which completion is reported to the node's thread.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        function: Callable[[], Coroutine[Any, Any, Any]],
+        portal: Portal,
+    ) -> None:
+        self.loop = loop
+        self._function = function
+        self._portal = portal
+        # Inherit the context variables of the node's task, which include the current call.
+        self._context = copy_context()
+        self._task: asyncio.Task[Any] | None = None
+        self.ended = trio.Event()
+        self._activity = current_activity.get()
+        self._jobs: ExecutorJobs | None = None
+        if self._activity is not None:
+            self._activity.submit(self)
+            self._jobs = ExecutorJobs(self._activity)
+        self._is_cancelled_by_node = False
+        self._is_cancelled_by_application = False
+
+    # Called in the application's event loop.
+
+    def start(self) -> None:
+        if self.loop.is_closed():
+            self._portal.post(self._finish)
+            return
+        self._task = self.loop.create_task(self._run(), context=self._context)
+        self._task.add_done_callback(self._end)
+
+    async def _run(self) -> Any:
+        try:
+            running = forks.exit_if_forked(self._function)
+            return await (running if self._jobs is None else self._jobs.watch(running))
+        except SystemExit as error:
+            self._is_cancelled_by_application = _came_from_signal_handler(error)
+            raise callback_failure(self.loop, error) from error
+
+    def _end(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled():
+            task.exception()  # Avoid asyncio's "exception was never retrieved" warning.
+        elif task.cancelling() and not self._is_cancelled_by_node:
+            self._is_cancelled_by_application = True
+        if self._jobs is not None and (task.cancelled() or self._is_cancelled_by_node):
+            self._jobs.after_abandoned(partial(self._portal.post, self._finish))
+        else:
+            self._portal.post(self._finish)
+
+    def cancel(self) -> None:
+        if self.loop.is_closed():
+            self._portal.post(self._finish)
+        elif self._task is not None:
+            self._is_cancelled_by_node = True
+            if self._jobs is not None:
+                self._jobs.add_child_task_jobs(self.loop)
+            self._task.cancel()
+
+    # Called in the node's thread.
+
+    def _finish(self) -> None:
+        self.ended.set()
+        if self._activity is not None:
+            self._activity.was_interrupted |= self._is_cancelled_by_application
+            self._activity.end(self)
+
+    def result(self) -> Any:
+        """Return the function's result, or raise its exception."""
+        if self._task is None or self._task.cancelled():
+            raise callback_failure(self.loop, asyncio.CancelledError())
+        error = self._task.exception()
+        # Wrap any other `BaseException`, which would crash the node if it propagated.
+        if error is not None and not isinstance(error, Exception):
+            raise RuntimeError(f"an application callback raised {error!r}") from error
+        return self._task.result()
+
+
+def callback_failure(loop: asyncio.AbstractEventLoop, error: BaseException) -> RuntimeError:
+    """Return the failure to report for a `BaseException` from application code.
+
+    A `sys.exit` call in a handler must not stop the event loop. An exception from a signal handler
+    must, so it is raised again from a callback of its own.
+    """
+    if isinstance(error, asyncio.CancelledError):
+        return RuntimeError("the callback was cancelled by the application's event loop")
+    if isinstance(error, KeyboardInterrupt):
+        loop.call_soon(signal.default_int_handler, signal.SIGINT, None)
+    elif isinstance(error, SystemExit) and _came_from_signal_handler(error):
+        loop.call_soon(sys.exit, error.code)
+    failure = RuntimeError(f"an application callback raised {error!r}")
+    failure.__cause__ = error
+    return failure
+
+
+def _came_from_signal_handler(error: BaseException) -> bool:
+    """Return whether an exception was raised inside the SIGTERM or SIGINT handler."""
+    handlers = map(signal.getsignal, (signal.SIGTERM, signal.SIGINT))
+    codes = [getattr(handler, "__code__", None) for handler in handlers]
+    return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not (future.done() or future.get_loop().is_closed()):
+        future.set_result(None)
+
+
+class AsyncioBlock(HeldBlock):
+    """Keeps one of the node's context managers open during an `async with` block.
+
+    If the node's context manager exits before the block does, the block is cancelled and the
+    context manager's exception is raised in the application, in the same way that `asyncio.timeout`
+    raises `TimeoutError`.
+    """
+
+    _is_in_block = _was_interrupted = False
+
+    async def __aenter__(self) -> Any:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._process = forks.process
+        self._cancelling = task.cancelling()
+        self._entered: asyncio.Future[Any] = loop.create_future()
+        self._ended: asyncio.Future[None] = loop.create_future()
+        post = LoopMailbox(partial(wake, loop)).post
+        self._held = self._start(
+            lambda value, end: post(partial(self._on_entered, value, end)),
+            lambda: post(self._on_ended),
+        )
+        try:
+            value = await self._entered
+        except asyncio.CancelledError:
+            self._held.cancel()
+            await _wait_shielded(self._ended)
+            raise
+        self._is_in_block = True
+        if self._ended.done():
+            self._held.result()  # The context manager exited before this task resumed.
+        return self._convert(value)
+
+    def _on_entered(self, value: Any, end: Callable[[], None]) -> None:
+        self._value, self._end = value, end
+        if not self._entered.done():
+            self._entered.set_result(value)
+
+    def _on_ended(self) -> None:
+        _resolve(self._ended)
+        if not self._entered.done():
+            try:
+                self._held.result()
+            except Exception as error:
+                self._entered.set_exception(error)
+        elif self._is_in_block:
+            self._was_interrupted = True
+            self._task.cancel()
+
+    def _begin_exit(self, error: BaseException | None = None) -> None:
+        """Start exiting the node's context manager. `__aexit__` waits for the exit to complete."""
+        self._is_in_block = False
+        super()._begin_exit(error)
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._process != forks.process:
+            return  # This is a forked child, and the node's thread only exists in the parent.
+        self._begin_exit(error)
+        abort = None if self._abort is None else partial(self._abort, self._value)
+        cancellation = await _wait_shielded(self._ended, abort)
+        is_ours = self._was_interrupted and self._task.uncancel() <= self._cancelling
+        if error is None or (is_ours and isinstance(error, asyncio.CancelledError)):
+            if cancellation is None:
+                self._held.result()
+            else:
+                attach_failure_note(self._held, cancellation)
+        else:
+            attach_failure_note(self._held, error)
+        if cancellation is not None:
+            raise cancellation
+
+
+async def _wait_shielded(
+    future: asyncio.Future[None], abort: Callable[[], None] | None = None
+) -> asyncio.CancelledError | None:
+    """Wait for a future, deferring cancellation. Return the `CancelledError`, if there was one.
+
+    Callers must re-raise that same exception object, because anyio recognizes its own cancellations
+    by the exception's message.
+
+    Args:
+        abort: Called if a cancellation arrives after `CANCELLATION_WINDOW`.
+    """
+    cancellation, loop = None, future.get_loop()
+    started = loop.time()  # det: the application's event loop
+    # Shield the wait from anyio's level-triggered cancellation, which would cancel every subsequent
+    # `await` and turn this into a busy loop.
+    anyio = sys.modules.get("anyio")
+    with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+        while not future.done():
+            try:
+                await asyncio.wait([future])
+            except asyncio.CancelledError as error:
+                cancellation = error
+                if abort is not None and loop.time() > started + CANCELLATION_WINDOW:
+                    abort()
+    return cancellation
+
+
+class AsyncioBlockProxy(Proxy):
+    """The asyncio proxy for a handle that is a context manager."""
+
+    _front_end: AsyncioFrontEnd
+
+    async def __aenter__(self) -> Any:
+        front_end = self._front_end
+        block = AsyncioBlock(
+            block_starter(self._handle, front_end._portal),
+            lambda value: to_application(value, front_end),
+        )
+        value = await block.__aenter__()
+        self.__dict__["_block"] = block
+        return value
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._block.__aexit__(*exception)
+
+
+class AsyncioIteratorProxy(AsyncioBlockProxy):
+    """The asyncio proxy for a handle that is an async iterator."""
+
+    _next: tuple[PortalRequest, asyncio.Future[None]] | None = None
+    """The outstanding request for the next item, which survives a cancelled `__anext__`."""
+
+    def __aiter__(self) -> AsyncioIteratorProxy:
+        return self
+
+    async def __anext__(self) -> Any:
+        """Return the next item. On cancellation, an in-flight item is kept for the next read."""
+        front_end = object.__new__(AsyncioFrontEnd)  # `copy.copy` costs more than a buffered read.
+        vars(front_end).update(vars(self._front_end), submit=self._receive)
+        return await front_end.run(self._handle.__anext__())  # type: ignore[attr-defined]
+
+    async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Return the result left over from a cancelled read, or else run the coroutine."""
+        front_end = self._front_end
+        is_sent = False
+        try:
+            while True:
+                if self._next is None:
+                    is_sent = True
+                    self._next = front_end.send(coroutine)
+                request, ended = self._next
+                try:
+                    await asyncio.shield(ended)
+                except asyncio.CancelledError:
+                    request.cancel()
+                    raise
+                self._next = None
+                if is_sent or not request.was_cancelled:
+                    return front_end.result(request)
+        finally:
+            if not is_sent:
+                coroutine.close()
