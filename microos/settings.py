@@ -124,8 +124,9 @@ _Backend = Annotated[
     str,
     SECRET,
     Meta(
+        # Redis URLs get past this pattern, so that `_validate_backend` can explain what to use.
         pattern="^((redis|valkey|kafka)s?://.+)?$",
-        description="that starts with kafka://, redis:// or valkey://, or their TLS variants",
+        description="that starts with kafka:// or kafkas://",
     ),
 ]
 _KvBackend = Annotated[str, SECRET]
@@ -383,11 +384,10 @@ class EventSettings(Section, frozen=True, kw_only=True):
     """Whether this node publishes platform events, such as `microos.member.died`."""
 
     backend: _Backend = ""
-    """Where to store events: in Redis or Valkey, as in `redis://HOST:PORT/0` or `valkey://...`, or
-    in Kafka, as in `kafka://HOST:PORT,HOST:PORT`. Append `s` to the scheme for TLS. This setting
-    requires the `redis` or `kafka` extra and must be the same on all nodes, including clients. If
-    empty, events are stored in the Raft log. The URL is never printed, because it may contain a
-    password.
+    """The Kafka cluster that stores events, as in `kafka://HOST:PORT,HOST:PORT`, or `kafkas://` for
+    TLS. This setting requires the `kafka` extra and must be the same on all nodes, including
+    clients. If empty, events are stored in the Raft log. The URL is never printed, because it may
+    contain a password.
     """
 
 
@@ -1335,33 +1335,22 @@ def _validate_node(settings: Settings) -> Iterator[str]:
 def _validate_backend(url: str) -> Iterator[str]:
     # Imported lazily, because few nodes use an external backend.
     from importlib.util import find_spec
-    from urllib.parse import urlsplit
 
     from microos._base.extras import missing_extra
+    from microos._base.kafka_url import parse_url
 
-    if url.startswith("kafka"):
-        from microos._base.kafka_url import parse_url
-
-        try:
-            parse_url(url)
-        except ValueError as error:
-            yield f"event.backend: {error}"
-        if find_spec("confluent_kafka") is None:
-            yield missing_extra("event.backend: Kafka", "kafka")
+    if not url.startswith("kafka"):
+        yield (
+            "event.backend: events can't be stored in Redis or Valkey; use Kafka, as in "
+            "kafka://HOST:PORT, or remove the setting to store them in the cluster"
+        )
         return
     try:
-        parts = urlsplit(url)
-        _ = parts.port
-    except ValueError:  # The exception's message may contain part of the password.
-        yield "event.backend: expected a URL such as redis://HOST:PORT/0, got an invalid port"
-    else:
-        # A password that ends the authority early would leave localhost as the host.
-        if "@" in url and "@" not in parts.netloc:
-            yield "event.backend: percent-encode the special characters in the URL's password"
-        if "decode_responses=" in parts.query:
-            yield "event.backend: events are binary, so remove `decode_responses` from the URL"
-    if find_spec("redis") is None:
-        yield missing_extra("event.backend: Redis", "redis")
+        parse_url(url)
+    except ValueError as error:
+        yield f"event.backend: {error}"
+    if find_spec("confluent_kafka") is None:
+        yield missing_extra("event.backend: Kafka", "kafka")
 
 
 def _validate_kv_backends(kv: KvSettings) -> Iterator[str]:
