@@ -1,18 +1,18 @@
-"""Events on Kafka and on Redis Streams, compared with each engine's client library used directly.
+"""Events on Kafka, compared with its client library used directly.
 
     python benchmarks/event_engines.py [--quick] [--json] [--save]
 
 | claim | operation | goal |
 |---|---|---|
-| `ENGINE.publish` | the server acknowledges a keyed event, with 64 in flight | 0.7 |
-| `ENGINE.consume` | an `async def` handler in a consumer group works off a backlog | 0.7 |
+| `kafka.publish` | the server acknowledges a keyed event, with 64 in flight | 0.7 |
+| `kafka.consume` | an `async def` handler in a consumer group works off a backlog | 0.7 |
 
-Both sides run in asyncio, convert pydantic models, and use the same server. The direct Kafka
-producer has our options, and sends CloudEvents headers too. The direct consumers handle each batch
-in a plain loop, without timeouts, retries or concurrency. The latency columns of `consume` show the
-mean time per event.
+Both sides run in asyncio, convert pydantic models, and use the same server. The direct producer
+has our options, and sends CloudEvents headers too. The direct consumer handles each batch in a
+plain loop, without timeouts, retries or concurrency. The latency columns of `consume` show the mean
+time per event.
 
-Requires `tests/servers/fetch kafka redis-server`.
+Requires `tests/servers/fetch kafka`.
 """
 
 from __future__ import annotations
@@ -49,8 +49,7 @@ IN_FLIGHT = 64
 BACKLOG = 10_000
 
 CLAIMS = [
-    Claim(f"{engine}.{kind}", f"ours-{engine}-{kind}", f"direct-{engine}-{kind}", IN_FLIGHT)
-    for engine in ("kafka", "redis")
+    Claim(f"kafka.{kind}", f"ours-kafka-{kind}", f"direct-kafka-{kind}", IN_FLIGHT)
     for kind in ("publish", "consume")
 ]
 
@@ -147,33 +146,9 @@ async def direct_kafka(url: str, topic: str, handler: Handler | None) -> AsyncIt
         yield publish
 
 
-@asynccontextmanager
-async def direct_redis(url: str, topic: str, handler: Handler | None) -> AsyncIterator[Publish]:
-    from redis.asyncio import Redis
-
-    client: Any = Redis.from_url(url, protocol=2)
-    await client.xgroup_create(topic, "bench", mkstream=True)
-
-    async def publish(number: int) -> None:
-        value = order(number)
-        await client.xadd(topic, {"key": value.customer, "value": value.model_dump_json()})
-
-    async def consume(handler: Handler) -> None:
-        while True:
-            for _, entries in await client.xreadgroup("bench", "one", {topic: ">"}, 500, 1000):
-                for _, fields in entries:
-                    await handler(Order.model_validate_json(fields[b"value"]))
-                await client.xack(topic, "bench", *(id for id, _ in entries))
-
-    async with asyncio.TaskGroup() as tasks:
-        if handler is not None:
-            tasks.create_task(consume(handler))
-        yield publish
-
-
 async def serve(name: str, url: str) -> None:
-    side, engine, kind = name.split("-")
-    connect = ours if side == "ours" else {"kafka": direct_kafka, "redis": direct_redis}[engine]
+    side, _, kind = name.split("-")
+    connect = ours if side == "ours" else direct_kafka
     if kind == "publish":
         async with connect(url, name, None) as publish:
             return await serve_rounds_with_asyncio(always(publish))
@@ -206,21 +181,15 @@ async def serve(name: str, url: str) -> None:
 
 def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
     sys.path.insert(0, str(Path(__file__).parents[1]))
-    from tests.servers.caches import cache_url
     from tests.servers.kafka import running_kafka
     from tests.servers.programs import extend_path
 
     extend_path()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        urls = {
-            "kafka": stack.enter_context(running_kafka()).url,
-            "redis": stack.enter_context(cache_url("redis")),
-        }
+        url = stack.enter_context(running_kafka()).url
         sides: dict[str, Side] = {
-            name: worker(
-                stack, folder, str(Path(__file__).resolve()), name, urls[name.split("-")[1]]
-            )
+            name: worker(stack, folder, str(Path(__file__).resolve()), name, url)
             for claim in CLAIMS
             for name in (claim.ours, claim.peer)
         }

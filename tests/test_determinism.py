@@ -48,7 +48,6 @@ EXEMPT = {
     "blocking.py": ("*", "threaded applications"),
     "event/_kafka/": ("*", "clients of real servers"),
     "_cluster/engines.py": ("_probe", "probes real servers in threads"),
-    "event/_redis.py": ("*", "clients of real servers"),
     "kv/_engine.py": ("*", "clients of real servers"),
     "kv/_redis.py": ("*", "clients of real servers"),
     "kv/_memory_bucket.py": ("*", "runs without a node"),

@@ -309,7 +309,7 @@ RARE = {
         "microos._admin.server",
         "microos._admin.registry",
     ),
-    *("microos.db._service", "microos.event._redis"),
+    "microos.db._service",
     *("microos._portal.blocked_loop", "microos.trace._export", "microos.kv._near_cache"),
 }
 """Modules that few nodes need. They are imported at their first use."""

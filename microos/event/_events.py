@@ -92,16 +92,15 @@ class Events(Handle):
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
-        # Members register the event state machine even when Redis is the backend, because existing
-        # snapshots may contain its state.
         self._log = None if kernel.settings.client else EventLog(kernel)
-        self._store, self._broker = _open_backends(kernel, self._log)
+        self._store: EventStore = self._log or RemoteLog(kernel, EventPublisher(kernel))
+        self._broker = _open_broker(kernel)
         self._writer = EventWriter(kernel, self._store, self._broker, messages, origin)
         self._append, self._record = self._writer.append, self._writer.record
         self._reads = StoreReads(kernel, self._store, self._broker)
         self._consumer_groups = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
-        if isinstance(self._store, EventLog):
-            self._store.on_expired = self._consumer_groups.expired
+        if self._log is not None:
+            self._log.on_expired = self._consumer_groups.expired
         self._delegated = DelegatedOperations(
             kernel,
             self._store,
@@ -506,7 +505,7 @@ class Events(Handle):
 
         Raises:
             TypeError, ValueError: If an argument is invalid. Nothing is changed.
-            RejectedError: If you set quotas while events are stored in Redis or Kafka.
+            RejectedError: If you set a quota on a topic that is stored in Kafka.
             UnauthorizedError: If a change requires the scope `microos:event:write`, and the caller
                 lacks it.
             NoQuorumError: If there is no leader, so nothing was changed.
@@ -536,15 +535,9 @@ class Events(Handle):
         return await self._store.set_retention(command, timeout=timeout)
 
 
-def _open_backends(kernel: Kernel, log: EventLog | None) -> tuple[EventStore, EventBroker | None]:
-    # The adapters are imported lazily, because most nodes use only the cluster's own event log.
-    url, broker = kernel.settings.event.backend, None
-    if url.startswith("kafka"):
-        from microos.event._kafka.broker import KafkaBroker
+def _open_broker(kernel: Kernel) -> EventBroker | None:
+    if not kernel.settings.event.backend:
+        return None
+    from microos.event._kafka.broker import KafkaBroker  # Kafka's client is an optional dependency.
 
-        broker = KafkaBroker(kernel)
-    elif url:
-        from microos.event._redis import RedisLog
-
-        return RedisLog(kernel), None
-    return RemoteLog(kernel, EventPublisher(kernel)) if log is None else log, broker
+    return KafkaBroker(kernel)

@@ -2,7 +2,7 @@
 
 The group state machine (`_group_machine.py`) knows which events have failed and decides between
 concurrent requests, while the event store supplies the payloads. A dead letter is retried in three
-steps, because the store may be Redis, which shares no transactions with the Raft log:
+steps, because no transaction spans that state machine and the event log, let alone Kafka:
 
     claim it ─▶ republish it under a deterministic ID ─▶ mark it as retried
 

@@ -52,9 +52,8 @@ class StoreReads:
 
     @property
     def history(self) -> int:
-        """Changes whenever the store's positions lose their meaning, which Redis's never do."""
-        is_external = self._kernel.settings.event.backend and self._broker is None
-        return 0 if is_external else self._kernel.machines.history
+        """Changes whenever the store's positions lose their meaning."""
+        return self._kernel.machines.history
 
     def broker_for(self, event_filter: EventFilter, after: int | None = None) -> EventBroker | None:
         """Return the broker if it holds a filter's one pattern, and reject `after` if it does."""
@@ -115,7 +114,7 @@ class StoreReads:
                 ):
                     page = await self.store.read(after, event_filter, until=until)
             except (UnavailableError, UncertainError):
-                # Keep retrying, so that the subscription survives a Redis or cluster outage.
+                # Keep retrying, so that the subscription survives an outage of the cluster.
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
             if page is None:  # The authorization policy or the history has changed.

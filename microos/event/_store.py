@@ -4,10 +4,9 @@
 |---|---|---|
 | `_log.EventLog` | members | the Raft log and this node's chunk files |
 | `_remote.RemoteLog` | nodes without a log | the log of a member, reached by RPC |
-| `_redis.RedisLog` | all nodes, if `event.backend` names Redis | a Redis stream |
 
-Every node has one `EventStore`, whose consumer groups the cluster manages. If `event.backend` names
-Kafka, it also has an `EventBroker` (`_kafka/`), which takes over the application's topics.
+Every node has one `EventStore`, whose consumer groups the cluster manages. If `event.backend` is
+set, it also has an `EventBroker` (`_kafka/`), which takes over the application's topics.
 """
 
 from __future__ import annotations

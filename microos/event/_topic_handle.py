@@ -175,7 +175,7 @@ class Topic(Handle, Generic[T]):
             for i, value in enumerate(values)
         ]
         due = 0.0 if delay is None and at is None else self._tasks()._due_time(delay, at)
-        if not due and self._writer.skips_node(self.name):
+        if not due and self._writer.is_in_broker(self.name):
             paths = self._writer._kernel.paths
             return await paths.run(self._store, records, timeout, needs_loop=True)
         return await in_node(self._store(None, records, timeout, due))

@@ -79,12 +79,6 @@ class EventWriter:
         """Return whether a topic's events go to the broker rather than to the store."""
         return self._broker is not None and is_broker_topic(topic)
 
-    def skips_node(self, topic: str) -> bool:
-        """Return whether a topic's backend accepts events straight from the application's loop."""
-        if self._broker is None:
-            return bool(self._kernel.settings.event.backend)
-        return is_broker_topic(topic)
-
     def require_write(self, topic: str) -> None:
         """Raise `UnauthorizedError` unless the caller may publish to `topic`."""
         require_write(self._kernel.access, topic)
@@ -110,7 +104,8 @@ class EventWriter:
             topic: The label for traces and metrics. The records themselves may have other topics.
             is_relayed: Whether the records come from other publishers. They continue their own
                 traces, and have already been authorized.
-            scheduler: The application's event loop, if this runs there (see `skips_node`).
+            scheduler: The application's event loop, if this runs there. Only the broker accepts
+                events straight from that loop, so all the records must be for the broker.
 
         Raises:
             UncertainError: If a later batch fails after earlier ones were stored.
@@ -173,14 +168,13 @@ class EventWriter:
         self, records: Sequence[EventRecord], timeout: float, scheduler: Scheduler | None
     ) -> Iterator[Callable[[], Awaitable[PublishResult]]]:
         """Yield a function for each batch, which stores it."""
-        options = {"scheduler": scheduler} if scheduler else {}
         for is_in_broker, run in groupby(records, lambda record: self.is_in_broker(record.topic)):
             if is_in_broker:
                 for batch in in_batches(run, lambda record: (record.data,)):
                     yield partial(self._publish_to_broker, batch, timeout, scheduler)
             else:
                 for part in in_batches(map(encode, run), lambda record: (record,)):
-                    yield partial(self._store.publish, part, timeout=timeout, **options)
+                    yield partial(self._store.publish, part, timeout=timeout)
 
     async def _publish_to_broker(
         self, records: list[EventRecord], timeout: float, scheduler: Scheduler | None = None

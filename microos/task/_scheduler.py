@@ -2,8 +2,8 @@
 
     one timer ─▶ publish the due tasks ─▶ `AdvanceTasks` records their positions
 
-The event store may be Redis, which shares no transactions with the Raft log. A leader that fails
-between the two steps therefore leaves its tasks scheduled, and the next one publishes them again.
+No transaction spans the event log and the tasks' state machine. A leader that fails between the two
+steps therefore leaves its tasks scheduled, and the next one publishes them again.
 Workers discard the duplicates when they claim a task, and the event store discards those of a
 delayed event by its ID. Kafka doesn't, so there a delayed event is published at least once.
 

@@ -1,13 +1,10 @@
-"""Conformance tests for all event backends: the Raft log, Redis and Kafka."""
+"""Conformance tests for all event backends: the Raft log and Kafka."""
 
 from __future__ import annotations
 
 import os
-import signal
-import socket
-import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from inspect import isawaitable
@@ -25,22 +22,20 @@ from microos.errors import (
     ConflictError,
     LimitError,
     NoQuorumError,
-    RejectedError,
     SettingsError,
     UnavailableError,
     UncertainError,
 )
 from microos.event._chunk import EventFilter
+from microos.event._log import EventLog
 from microos.event._record import PARTITIONS
-from microos.event._redis import READ_COUNT
+from microos.event._store import EventPage
 from tests.acceptance.test_client import start_client
-from tests.proc.processes import eventually, free_port
-from tests.servers.caches import connect
-from tests.servers.programs import program
+from tests.proc.processes import eventually
 from tests.sim.scenario import Cluster, run_cluster
 
-MANY = 2 * READ_COUNT + 50
-"""Enough events to need several requests."""
+MANY = 250
+"""Enough events to span several batches and partitions."""
 
 
 def is_partitioned(node: Node) -> bool:
@@ -346,47 +341,12 @@ def test_failures_in_the_log_can_be_resolved(seed: int) -> None:
     run_cluster(scenario, 4, first=3, seed=seed, services=lambda n: [refunds.service] * (n > 1))
 
 
-# Redis.
-
-
-class Server:
-    """A Redis server that keeps its data in a directory."""
-
-    def __init__(self, directory: Path) -> None:
-        program("redis-server")
-        self._directory = directory
-        self._port = free_port()
-        self.url = f"redis://127.0.0.1:{self._port}/0"
-        self.start()
-
-    def start(self) -> None:
-        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(self._port)]
-        command += ["--appendonly", "yes", "--save", "", "--dir", str(self._directory)]
-        self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-        eventually(self._is_responding, "redis-server responds")
-
-    def _is_responding(self) -> bool:
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", self._port)) != 0:
-                return False
-            probe.sendall(b"PING\r\n")
-            return probe.recv(100) == b"+PONG\r\n"
-
-    def stop(self) -> None:
-        self.process.terminate()
-        self.process.wait()
-
-
-@pytest.fixture
-def server(tmp_path: Path) -> Iterator[Server]:
-    server = Server(tmp_path)
-    yield server
-    server.stop()
+# Real nodes.
 
 
 @asynccontextmanager
 async def opened(url: str, *services: Service) -> AsyncIterator[tuple[Node, Node]]:
-    """Open a member and a client that use an external backend."""
+    """Open a member and a client that use a backend, or the Raft log if `url` is empty."""
     settings = Settings.local(event={"backend": url}, sync={"ttl": 2.0})
     async with microos.open(*services, settings=settings.replace(name="member")) as member:
         await member.wait_ready()
@@ -406,21 +366,6 @@ async def until(condition: Callable[..., Any], *arguments: Any, length: int = 0)
             await trio.sleep(0.02)
 
 
-@pytest.mark.srv
-@pytest.mark.slow
-async def test_events_in_redis_conform(server: Server) -> None:
-    async with opened(server.url) as nodes:
-        await conform(nodes)
-
-
-@pytest.mark.srv
-@pytest.mark.slow
-async def test_failures_in_redis_can_be_resolved(server: Server) -> None:
-    refunds = Refunds()
-    async with opened(server.url.replace("redis", "valkey"), refunds.service) as nodes:
-        await resolve_failures(nodes, refunds)
-
-
 @pytest.mark.slow
 async def test_events_in_kafka_conform(kafka: str) -> None:
     async with opened(kafka + "&partitions=1") as nodes:
@@ -434,70 +379,8 @@ async def test_failures_in_kafka_can_be_resolved(kafka: str) -> None:
         await resolve_failures(nodes, refunds)
 
 
-@pytest.mark.srv
 @pytest.mark.slow
-async def test_tasks_survive_the_loss_of_their_events_in_redis(server: Server) -> None:
-    mailer = Service("mailer")
-
-    @mailer.task
-    async def send(number: int) -> int:
-        return 2 * number
-
-    async with opened(server.url) as (member, client):
-        handle = await client.tasks.enqueue(send, 1)
-        while not member.tasks._store.machine.awaited_names():
-            await member.tasks._store.changed.wait()
-        member.event._store._client.flushall()  # type: ignore[attr-defined]
-        settings = Settings.local(client=True, event={"backend": server.url})
-        async with microos.open(mailer, seeds=[member.address], settings=settings):
-            assert await handle.result(timeout=60.0) == 2
-            assert await (await client.tasks.enqueue(send, 2, delay=0.01)).result() == 4
-
-
-@pytest.mark.srv
-@pytest.mark.slow
-async def test_events_in_redis_survive_a_restart_of_the_server(server: Server) -> None:
-    async with opened(server.url) as (member, client):
-        topic = member.event.topic("order.placed", int)
-        await topic.publish_many([1, 2], ids=["a", "b"])
-        values: list[int] = []
-
-        async def collect(node: Node) -> None:
-            async with node.event.topic("order.*", int).subscribe(since=0) as reader:
-                values.extend([(await anext(reader)).value for _ in range(3)])
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(collect, member)
-            nursery.start_soon(collect, client)
-            server.stop()
-            with pytest.raises(UnavailableError, match="check that Redis is running"):
-                await topic.publish(3)
-            with pytest.raises(UnavailableError):
-                await client.event.search()
-            server.start()
-            assert await topic.publish_many([2, 3], ids=["b", "c"]) == ["b", "c"]
-        assert values == [1, 2, 3, 1, 2, 3]
-
-
-@pytest.mark.srv
-@pytest.mark.slow
-async def test_publishing_to_a_hung_redis_times_out(server: Server) -> None:
-    async with opened(server.url) as (member, _):
-        topic = member.event.topic("order.placed", int)
-        await topic.publish(1)
-        server.process.send_signal(signal.SIGSTOP)
-        with pytest.raises(UncertainError, match="no response within"):
-            await topic.publish(2, timeout=0.5)
-        with pytest.raises(UnavailableError, match="was not sent"):
-            await topic.publish(3, timeout=0.5)
-        server.process.send_signal(signal.SIGCONT)
-        await topic.publish(4)
-        assert [event.value for event in await member.event.search()] == [1, 2, 4]
-
-
-@pytest.mark.srv
-@pytest.mark.slow
-async def test_group_handles_redis_events_after_a_consumer_has_crashed(server: Server) -> None:
+async def test_group_handles_events_after_a_consumer_has_crashed() -> None:
     attempts: dict[int, int] = {}
     done = trio.Event()
     mailer = Service("mailer")
@@ -510,12 +393,8 @@ async def test_group_handles_redis_events_after_a_consumer_has_crashed(server: S
         if len(attempts) == 40:
             done.set()
 
-    async with opened(server.url, mailer) as (member, client):
-        environment = {
-            "MICROOS_NODE": member.address,
-            "MICROOS_EVENT__BACKEND": server.url,
-            "MICROOS_SYNC__TTL": "2",
-        }
+    async with opened("", mailer) as (member, client):
+        environment = {"MICROOS_NODE": member.address, "MICROOS_SYNC__TTL": "2"}
         script = Path(__file__).with_name("crashing_member.py")
         run = partial(
             trio.run_process,
@@ -537,8 +416,7 @@ async def test_group_handles_redis_events_after_a_consumer_has_crashed(server: S
     assert attempts[3] >= 2
 
 
-@pytest.mark.srv
-async def test_new_group_starts_with_the_events_retained_in_redis(server: Server) -> None:
+async def test_new_group_starts_with_the_retained_events() -> None:
     handled: dict[str, set[int]] = {"earliest": set(), "latest": set()}
     mailer = Service("mailer")
 
@@ -550,10 +428,10 @@ async def test_new_group_starts_with_the_events_retained_in_redis(server: Server
     async def notify(value: int) -> None:
         handled["latest"].add(value)
 
-    async with opened(server.url) as (member, _):
+    async with opened("") as (member, _):
         topic = member.event.topic("order.placed", int)
         await topic.publish_many(range(MANY), keys=["k"] * MANY)
-        settings = Settings.local(event={"backend": server.url})
+        settings = Settings.local()
         async with microos.open(
             mailer, settings=settings, seeds=[member.address], client=True
         ) as node:
@@ -565,88 +443,64 @@ async def test_new_group_starts_with_the_events_retained_in_redis(server: Server
     assert handled == {"earliest": set(range(MANY + 1)), "latest": {MANY}}
 
 
-@pytest.mark.srv
-async def test_redis_stores_a_batch_atomically_and_removes_old_events(server: Server) -> None:
-    async with opened(server.url) as (member, client):
-        redis: Any = member.event._store._client  # type: ignore[attr-defined]
-        topic = client.event.topic("order.placed", bytes)
-        redis.config_set("maxmemory", 1)
-        with pytest.raises(RejectedError, match="used memory > 'maxmemory'"):
-            await topic.publish_many([b"", b""])
-        redis.config_set("maxmemory", 0)
-        assert await member.event.search() == []
-        with pytest.raises(RejectedError, match="topic quotas are not supported"):
-            await client.event.retention(quotas={"order.placed": 1})
-
-        stream, state = member.event._store._stream, member.event._store._state  # type: ignore[attr-defined]
-        await member.event.retention(size=limits.MIB)
-        for _ in range(6):
-            await topic.publish_many([bytes(100_000)] * 5)
-            redis.hset(state, "ms", 0)  # Old events are removed once per second.
-        assert 5 <= redis.xlen(stream) <= 15
-        redis.hset(state, "seconds", 0)
-        await topic.publish(b"")
-        assert redis.xlen(stream) == 1
-
-
-@pytest.mark.srv
-async def test_a_redis_server_that_evicts_cannot_store_events(server: Server) -> None:
-    with connect(server.url) as redis:
-        redis.config_set("maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
-    with pytest.raises(SettingsError, match=r"event\.backend: Redis evicts keys"):
-        async with opened(server.url):
-            pass
-
-
-async def test_publishing_is_uncertain_if_the_response_is_missing() -> None:
-    """The server accepts the request and then closes the connection."""
-    async with trio.open_nursery() as nursery:
-        requests: list[bytes] = []
-
-        async def serve(stream: trio.SocketStream) -> None:
-            async with stream:
-                while b"EVAL" not in (data := await stream.receive_some()) and data:
-                    await stream.send_all(b"+OK\r\n" * data.count(b"*"))
-                requests.append(data)
-
-        (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        nursery.start_soon(partial(trio.serve_listeners, serve, [listener]))
-        port = listener.socket.getsockname()[1]
-        settings = Settings.local(event={"backend": f"redis://127.0.0.1:{port}?protocol=2"})
-        async with microos.open(settings=settings) as node:
-            with pytest.raises(UncertainError, match="only safe for events published with an `id`"):
-                await node.event.topic("order.placed", int).publish(1)
-        assert len(requests) == 1
-        nursery.cancel_scope.cancel()
-
-
 async def test_node_is_not_ready_before_its_subscribers_have_joined(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("microos.event._redis.RedisLog._probe", lambda _: None)  # It fails later.
+    async def fail(log: EventLog) -> int:
+        raise UnavailableError("the store cannot be reached")
+
+    monkeypatch.setattr(EventLog, "end", fail)  # A consumer needs the log's end in order to join.
     mailer = Service("mailer")
 
     @mailer.on("order.*", group="mail", durable=True)
     async def mail(value: int) -> None: ...
 
-    settings = Settings.local(event={"backend": f"redis://127.0.0.1:{free_port()}"})
-    async with microos.open(mailer, settings=settings) as node:
+    async with microos.open(mailer, settings=Settings.local()) as node:
         with pytest.raises(NoQuorumError, match=r"mailer\.mail has not joined its consumer group"):
             await node.wait_ready(timeout=1.0)
+
+
+async def test_subscription_survives_an_outage_of_the_store(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    read = EventLog.read
+    failures = [UnavailableError("the store cannot be reached")]
+
+    async def fail_first(
+        log: EventLog, after: int, event_filter: EventFilter, *, until: float
+    ) -> EventPage:
+        if failures:
+            raise failures.pop()
+        return await read(log, after, event_filter, until=until)
+
+    async with microos.open(settings=Settings.local()) as node:
+        topic = node.event.topic("order.placed", int)
+        await topic.publish(1)
+        monkeypatch.setattr(EventLog, "read", fail_first)
+        async with topic.subscribe(since=0) as reader:
+            assert (await anext(reader)).value == 1
+    assert not failures
 
 
 def test_backend_settings_are_validated(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SettingsError, match="expected a string that starts with kafka://"):
         Settings.local(event={"backend": "http://me:hunter2@host"})
-    with pytest.raises(SettingsError, match="percent-encode"):
-        Settings.local(event={"backend": "redis://:#hunter2@host"}).validate()
-    with pytest.raises(SettingsError, match="remove `decode_responses`"):
-        Settings.local(event={"backend": "redis://host?decode_responses=true"}).validate()
-    settings = Settings.local(event={"backend": "redis://me:hunter2@host:port"})
-    monkeypatch.setitem(sys.modules, "redis", None)
+    settings = Settings.local(event={"backend": "kafka://me:hunter2@host:port"})
+    monkeypatch.setitem(sys.modules, "confluent_kafka", None)
     with pytest.raises(SettingsError) as raised:
         settings.validate()
     port, extra = raised.value.errors
     assert "hunter2" not in port
-    assert "the `redis` extra; run pip install 'redis>=" in extra
+    assert "the `kafka` extra; run pip install 'confluent-kafka>=" in extra
     assert "hunter2" not in repr(settings) + settings.explain()
+
+
+@pytest.mark.parametrize("scheme", ["redis", "rediss", "valkey", "valkeys"])
+async def test_a_redis_url_is_rejected_with_a_pointer_to_kafka(scheme: str) -> None:
+    settings = Settings.local(event={"backend": f"{scheme}://me:hunter2@host:6379/0"})
+    with pytest.raises(SettingsError) as raised:
+        async with microos.open(settings=settings):
+            pass
+    (error,) = raised.value.errors
+    assert error.startswith("event.backend: events can't be stored in Redis or Valkey; use Kafka")
+    assert "hunter2" not in error
