@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from microos.kv._iterators import KeyWatch, Scan
     from microos.kv._kv import Kv, KvStatistics
     from microos.kv._losses import DataLoss
-    from microos.kv._memory_bucket import MemoryBuckets
 
 __all__ = [
     "Bucket",
@@ -25,7 +24,6 @@ __all__ = [
     "KeyWatch",
     "Kv",
     "KvStatistics",
-    "MemoryBuckets",
     "Scan",
     "Version",
 ]

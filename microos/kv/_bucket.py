@@ -818,15 +818,6 @@ def require_access(access: Authorizer, operation: str, bucket: str) -> None:
     access.require(operation, bucket)
 
 
-def reject_version(bucket: str, version: Version | None) -> None:
-    """Reject an idempotent retry, which relies on the ring's ordering of versions."""
-    if version is not None:
-        raise RejectedError(
-            f"bucket {bucket!r}: the version argument is not supported with an external backend; "
-            "use if_version for a conditional write"
-        )
-
-
 def is_visible(access: Authorizer, bucket: str) -> bool:
     """Return whether to include a bucket in a listing for the current actor."""
     return not bucket.startswith(RESERVED_PREFIXES) and access.may_see("kv.read", bucket)

@@ -49,7 +49,6 @@ from microos.kv._bucket import (
     BucketOptions,
     batches,
     is_visible,
-    reject_version,
     require_access,
 )
 from microos.kv._driver import StoreDriver
@@ -337,7 +336,11 @@ class EngineBucket(Bucket[T]):
         wait: float,
     ) -> Version:
         self._check("kv.write")
-        reject_version(self.name, version)
+        if version is not None:  # An idempotent retry relies on the ring's ordering of versions.
+            raise RejectedError(
+                f"bucket {self.name!r}: the version argument is not supported with an external "
+                "backend; use if_version for a conditional write"
+            )
         required = None if condition is None else condition.to_bytes(VERSION_SIZE)
         request = self._write_request(((key, value),), ttl_ms, required)
         (written,) = await self._run("delete" if value is None else "put", request, wait)

@@ -110,6 +110,15 @@ async def test_a_key_watch_follows_writes_and_expiry(app: App, durable: bool) ->
     assert not await carts.exists("ann")
 
 
+async def test_watches_and_scans_end_with_their_block(app: App) -> None:
+    carts = (await app.open()).kv.bucket("carts", int)
+    await carts.put("ann", 1)
+    async with carts.watch("ann") as states, carts.scan() as items:
+        assert await anext(states) == await carts.read("ann")
+        assert await anext(items) == ("ann", 1)
+    assert [state async for state in states] == []
+
+
 @either_kind
 async def test_a_stopped_node_rejects_operations(app: App, durable: bool) -> None:
     async with app.running() as node:

@@ -74,7 +74,7 @@ async def test_every_reachable_attribute_is_documented(app: App) -> None:
         *(node, node.members(), node.statistics(), microos.Settings.local()),
         *(node.call(tail), node.subscribe("order.*"), microos.remote("shop.price", returns=int)),
         *(bucket, bucket.scan(), bucket.watch("ann"), await bucket.read("ann")),
-        *(node.kv.bucket("totals", durable=True), kv.MemoryBuckets().blocking_bucket("carts")),
+        node.kv.bucket("totals", durable=True),
         *(topic, topic.subscribe(), await node.event.search("order.*")),
         *(value, value.watch(), node.config.read("shop.limit"), node.config.history("shop")),
         *(node.discovery.instances("shop"), node.discovery.subscribe("shop")),

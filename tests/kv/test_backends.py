@@ -1,9 +1,7 @@
-"""Conformance tests for buckets in the cluster and in memory. `test_engines.py` reuses them."""
+"""Conformance tests for buckets in the cluster. `test_engines.py` reuses them."""
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
@@ -13,7 +11,6 @@ import pytest
 
 from microos._base import limits
 from microos.errors import ConflictError, RejectedError
-from microos.kv import _memory_bucket as memory
 from microos.kv._bucket import Bucket
 from tests.acceptance.test_kv import ready
 from tests.sim.scenario import Cluster, run_cluster
@@ -135,63 +132,23 @@ def test_durable_buckets_conform(client: bool) -> None:
     run_cluster(scenario, 2, first=1, seeds=1)
 
 
-async def test_buckets_in_memory_conform() -> None:
-    await conform(memory.MemoryBuckets().bucket)
-
-
-async def test_a_scan_reads_a_limited_number_of_values_at_a_time(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_scan_reads_a_limited_number_of_values_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_BULK_KEYS", 10)
-    buckets = memory.MemoryBuckets()
     names = {f"{n:02}": n for n in range(25)}
-    await buckets.bucket("things", int).put_many(names)
-    things = buckets.bucket("things", int)
-    read, sizes = things._read_all, []
+    sizes: list[int] = []
 
-    def counted(keys: Sequence[bytes], *options: Any) -> Any:
-        sizes.append(len(keys))
-        return read(keys, *options)
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        things = cluster[0].kv.bucket("things", int)
+        await things.put_many(names)
+        read = things._read_all
 
-    monkeypatch.setattr(things, "_read_all", counted)
+        def counted(keys: Sequence[bytes], *options: Any) -> Any:
+            sizes.append(len(keys))
+            return read(keys, *options)
 
-    assert [item async for item in things.scan()] == list(names.items())
+        monkeypatch.setattr(things, "_read_all", counted)
+        assert [item async for item in things.scan()] == list(names.items())
+
+    run_cluster(scenario, 1)
     assert sizes == [10, 10, 5]
-
-
-def test_buckets_work_in_asyncio_and_in_threads() -> None:
-    buckets = memory.MemoryBuckets()
-    asyncio.run(conform(buckets.bucket))
-    counters = buckets.blocking_bucket("counters", int)
-
-    def count() -> None:
-        for _ in range(50):
-            counters.incr("k")
-
-    threads = [threading.Thread(target=count) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-
-    assert counters.get("k") == 200
-    assert counters.update("k", lambda value: value // 2, initial=0) == 100
-    assert list(counters.scan()) == [("k", 100)]
-    assert next(counters.watch("k")).value == 100
-
-
-def test_iterators_of_buckets_without_a_node_can_be_closed() -> None:
-    async def main() -> None:
-        carts = buckets.bucket("carts", int)
-        async with carts.watch("ann") as states, carts.scan() as items:
-            assert (await anext(states), await anext(items)) == (item, ("ann", 1))
-        assert [state async for state in states] == []
-
-    buckets = memory.MemoryBuckets()
-    blocking = buckets.blocking_bucket("carts", int)
-    blocking.put("ann", 1)
-    item = blocking.read("ann")
-    with blocking.watch("ann") as states, blocking.scan() as items:
-        assert (next(states), next(items)) == (item, ("ann", 1))
-    assert list(states) == []
-    asyncio.run(main())

@@ -292,4 +292,4 @@ def test_context_reaches_handlers_of_asyncio_applications(handler: Any) -> None:
 def test_classes_for_type_hints_exist_at_run_time() -> None:
     for name in handle_classes().keys() - {"ClosableIterator"}:
         assert isinstance(getattr(blocking, name), type)
-    assert not hasattr(blocking, "MemoryBuckets")
+    assert not hasattr(blocking, "KvStatistics")
