@@ -309,8 +309,8 @@ RARE = {
         "microos._admin.server",
         "microos._admin.registry",
     ),
-    *("microos.db._service", "microos.event._redis"),
     *("microos._execution.portal.blocked_loop", "microos.trace._export", "microos.kv._near_cache"),
+    "microos.db._service",
 }
 """Modules that few nodes need. They are imported at their first use."""
 
