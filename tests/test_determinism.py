@@ -95,10 +95,6 @@ EXEMPT = {
     "_cli/": ("*", "an executable: arguments, terminal, signals"),
     "_admin/output.py": ("local_time", "formats a given time for the command line"),
     "_admin/parameters.py": ("parse_time", "runs in the command line"),
-    "_admin/registry.py": (
-        "_operations operations _run_typing_imports",
-        "declarations, which are the same for all nodes of a process",
-    ),
     "monitor/_cluster_rules.py": ("_format_utc", "formats a given time"),
     "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
     "_admin/tls_socket.py": ("*", "the control client's socket within TLS"),

@@ -62,7 +62,7 @@ def event(a: Node, b: Node) -> str:
         a.ask("event.publish", topic=topic, value=ITEM, key=key, id=key)
 
     def chain() -> list[str]:
-        with b.stream("event.chain", key=key) as events:
+        with b.stream("event.search", key=key) as events:
             return [event["topic"] for event in events]
 
     eventually(lambda: len(chain()) == 2, f"{b.name} has both events")

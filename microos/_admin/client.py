@@ -40,7 +40,7 @@ from microos._admin.frames import (
     encode_body,
     pack_message,
 )
-from microos._admin.registry import operations
+from microos._admin.operations import operations
 from microos._base import limits
 from microos._base.hashing import label_hash
 from microos._base.platform import ROOT, peer_user_id

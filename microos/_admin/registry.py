@@ -14,21 +14,19 @@ command listings, so it must fit on one line. An async generator defines a strea
 first parameter receives the node, and the parameters `timeout` (in seconds) and `caller` are
 injected rather than sent by the client.
 
-The CLI imports every module in `operations/`, so these modules must not import trio. Types from the
-node's feature packages are therefore imported under `if TYPE_CHECKING:`, and
-`AdminOperation.result` performs those imports lazily when it needs to build a schema. Parameter
-types must be imported normally.
+Importing a module registers its operations, and `operations/__init__.py` imports them all. The CLI
+imports them too, so these modules must not import trio. Annotations are evaluated at run time,
+except for that of the node. To name a feature's type in a result without loading the feature, go
+through its public package, as in `microos.event.GroupInfo`: the package loads the name only when a
+schema needs it.
 """
 
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from functools import cache, cached_property
-from importlib import import_module
-from pathlib import Path
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, get_args
 
 import msgspec
@@ -62,7 +60,8 @@ REQUIRED = inspect.Parameter.empty
 GROUPS: dict[str, str] = {}
 """The help text of each command group, by name."""
 
-_operations: dict[str, AdminOperation] = {}
+DECLARED: dict[str, AdminOperation] = {}
+"""The operations of the modules imported so far. `operations()` returns the complete set."""
 
 
 class OperationParameter(NamedTuple):
@@ -176,7 +175,6 @@ class AdminOperation:
     @cached_property
     def result(self) -> Any:
         """The type of the result, or of each item of a stream."""
-        _run_typing_imports(self.function.__module__)
         returned = self._evaluate(self._signature.return_annotation)
         return get_args(returned)[0] if self.is_stream else returned
 
@@ -300,7 +298,8 @@ class AdminCaller:
         who = Actor(identity, token_error=token_error, kind=kind if scope else "exempt")
         with on_behalf_of(who):
             self.access.require_scope(operation.resource, scope)
-            for included in map(operations().__getitem__, operation.includes):
+            for name in operation.includes:
+                included = DECLARED[name]
                 self.access.require_scope(included.resource, included.scope)
         return who
 
@@ -309,11 +308,11 @@ def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], 
     """Register a function as an admin operation. The options are the fields of `AdminOperation`."""
 
     def register(function: Function) -> Function:
-        if name in _operations:
+        if name in DECLARED:
             raise ValueError(
                 f"the admin operation {name!r} is declared twice; operation names must be unique"
             )
-        _operations[name] = AdminOperation(function, name, scope, **{"resource": name, **options})
+        DECLARED[name] = AdminOperation(function, name, scope, **{"resource": name, **options})
         return function
 
     return register
@@ -322,14 +321,6 @@ def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], 
 def view(name: str, http: str, **options: Any) -> Callable[[Function], Function]:
     """Register an operation that has an HTTP route but no command."""
     return operation(name, http=http, command=None, **options)
-
-
-@cache
-def operations() -> Mapping[str, AdminOperation]:
-    """Return all operations by name, importing their modules on the first call."""
-    for path in sorted(Path(__file__).with_name("operations").glob("[!_]*.py")):
-        import_module(f"{__package__}.operations.{path.stem}")
-    return _operations
 
 
 async def _forward(items: Any, caller: AdminCaller) -> None:
@@ -346,14 +337,3 @@ async def _forward(items: Any, caller: AdminCaller) -> None:
                 await items.athrow(error)
             except StopAsyncIteration:
                 return
-
-
-@cache
-def _run_typing_imports(module_name: str) -> None:
-    """Run a module's `if TYPE_CHECKING:` block, so that its annotations can be evaluated."""
-    import ast  # Imported lazily, because the CLI never calls this function.
-
-    module = sys.modules[module_name]
-    for statement in ast.parse(inspect.getsource(module)).body:
-        if isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING":
-            exec(compile(ast.Module(statement.body, []), "<string>", "exec"), vars(module))

@@ -25,8 +25,9 @@ from microos._admin.frames import (
     encode_body,
     pack_message,
 )
+from microos._admin.operations import operations
 from microos._admin.output import to_jsonable
-from microos._admin.registry import AdminCaller, AdminOperation, Arguments, operations
+from microos._admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._net import network

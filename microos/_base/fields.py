@@ -244,7 +244,7 @@ def to_commented_toml(value: Any) -> str:
             lines += ["", f"[{section}]", *_to_comment(about[section])]
         current = get_field(value, name)
         allowed = describe_type(kind)
-        lines += ["", *_to_comment(about[name]), f"# {allowed[0].upper()}{allowed[1:]}."]
+        lines += ["", *_to_comment(about.get(name, "")), f"# {allowed[0].upper()}{allowed[1:]}."]
         if current is None:
             lines.append(f"# {field} is not set")
         elif is_secret(kind, current) and current:
@@ -265,8 +265,16 @@ def _collect_descriptions(of: type) -> dict[str, str]:
 
 
 def field_docstrings(of: Any) -> Iterator[tuple[str, str]]:
-    """Yield the name and docstring of each documented field of a class."""
-    (tree,) = ast.parse(inspect.getsource(of)).body
+    """Yield the name and docstring of each documented field of a class.
+
+    Python discards these docstrings when it compiles a module, so there are none to yield if the
+    package is installed without its source.
+    """
+    try:
+        source = inspect.getsource(of)
+    except OSError:
+        return
+    (tree,) = ast.parse(source).body
     assert isinstance(tree, ast.ClassDef)
     for statement, following in zip(tree.body, tree.body[1:], strict=False):
         match statement, following:

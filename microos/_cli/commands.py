@@ -18,6 +18,7 @@ from microos._admin.output import missing_notice
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.types import DEFAULT_NODE
+from microos._base.version import microos_version
 from microos._cli import (  # noqa: F401
     access,
     backup,
@@ -72,7 +73,7 @@ def run(arguments: Sequence[str]) -> int:
     epilog=EXIT_CODES,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-@click.version_option(package_name="microos", prog_name="microos")
+@click.version_option(microos_version(), prog_name="microos")
 def cli() -> None:
     """Inspect and administer a microos cluster through any of its nodes.
 
@@ -247,6 +248,29 @@ def event_search(target: CommandTarget, limit: int, **query: Any) -> None:
             target.render("event.search", event)
         if next(events, None) is not None:
             click.echo("more events match; increase --limit or narrow the search", err=True)
+
+
+@custom("event retry")
+@click.argument("group", required=False, shell_complete=completion.groups)
+@click.argument("id", required=False)
+@click.option(
+    "--topic",
+    metavar="TOPIC",
+    shell_complete=completion.topics,
+    help="Retry all of this topic's dead letters instead of one event.",
+)
+def event_retry(
+    target: CommandTarget, group: str | None, id: str | None, topic: str | None
+) -> None:
+    if group and id and not topic:
+        target.run("event.retry", group=group, id=id)
+    elif topic and not group:
+        target.run("event.retry_topic", topic=topic)
+    else:
+        raise click.UsageError(
+            "specify either GROUP and ID to retry one event, or --topic TOPIC to retry all of a "
+            "topic's dead letters"
+        )
 
 
 @custom("traces")

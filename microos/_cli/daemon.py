@@ -15,7 +15,6 @@ import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from importlib.metadata import version
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from microos._base import limits
 from microos._base.extras import missing_extra
 from microos._base.types import Address, parse_address
+from microos._base.version import microos_version
 from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
 from microos._cli.signals import StopRequests
@@ -85,7 +85,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if code := print_settings("microos-node", settings):
             sys.exit(code)
         return
-    fields = {"service.name": "microos-node", "service.version": version("microos")}
+    fields = {"service.name": "microos-node", "service.version": microos_version()}
     # Set the root logger to `warning`, because database drivers log every request at `info`.
     stdout = start_logging(
         settings, options.log_file, as_json=options.json_log, level=logging.WARNING, fields=fields
@@ -146,7 +146,7 @@ def parser() -> argparse.ArgumentParser:
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--version", action="version", version=f"microos {version('microos')}")
+    parser.add_argument("--version", action="version", version=f"microos {microos_version()}")
 
     add = parser.add_argument_group("service options").add_argument
     add(

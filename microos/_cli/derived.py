@@ -27,8 +27,9 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import msgspec
 
+from microos._admin.operations import operations
 from microos._admin.parameters import CliSyntax, parse_label
-from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter, operations
+from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter
 from microos._base.types import DEFAULT_NODE
 from microos._cli import completion
 from microos._cli.groups import Command, CommandGroup

@@ -25,13 +25,13 @@ SECTIONS = {
     "config": {
         "Read": "list get watch sources",
         "Write": "set delete",
-        "History": "history diff audit rollback",
+        "History": "history diff rollback",
     },
     "db": {"Read": "list read search count", "Write": "put delete deregister"},
     "event": {
-        "Event": "publish tail search chain",
+        "Event": "publish tail search",
         "Consumer group": "groups delete-group",
-        "Failure": "failing dead-letters retry-one retry skip discard",
+        "Failure": "failing dead-letters retry skip discard",
         "Storage": "retention",
     },
     "forget": {"Write": "service node"},

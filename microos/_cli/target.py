@@ -16,9 +16,10 @@ import click as click  # Re-exported for the commands.
 import msgspec
 
 from microos._admin.client import ControlClient
+from microos._admin.operations import operations
 from microos._admin.output import Output, StderrNotice, TextTable, missing_notice, render_by_shape
 from microos._admin.parameters import parse_duration
-from microos._admin.registry import REQUIRED, operations
+from microos._admin.registry import REQUIRED
 from microos._base.types import DEFAULT_NODE, parse_address
 from microos._cli.secrets import read_secret
 from microos._security.keyring import Keyring, parse_keys

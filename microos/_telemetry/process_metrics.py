@@ -12,7 +12,6 @@ import gc
 import resource
 import time
 from collections.abc import Iterator
-from functools import cache
 
 from microos._base import platform
 from microos._telemetry.metric_registry import MetricFamily, Sample
@@ -44,14 +43,6 @@ gc.callbacks.append(_pauses)
 def cpu_time() -> float:
     """Return the CPU time that all threads of the process have used, in seconds."""
     return time.process_time()
-
-
-@cache
-def microos_version() -> str:
-    """Return the installed version of microos."""
-    from importlib.metadata import version  # Deferred because the import takes 14 ms.
-
-    return version("microos")
 
 
 def collect() -> Iterator[MetricFamily]:

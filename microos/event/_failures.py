@@ -391,7 +391,7 @@ class EventFailures:
         return await self._resolve(request)
 
     def _authorize_resolve(self, request: _ResolveRequest) -> None:
-        operation = "event.retry_one" if request.action == "retry" else "event.skip"
+        operation = "event.retry" if request.action == "retry" else "event.skip"
         self._access.require_scope(operation, "microos:event:write")
 
     async def _resolve(self, request: _ResolveRequest) -> bool:
@@ -418,7 +418,7 @@ class EventFailures:
             if any(each.position == position for each in self._candidates(group, 0, is_dead=True)):
                 raise ConflictError(
                     f"dead letter {position:x} is being retried; if that retry was interrupted, "
-                    f"finish it with `microos event retry-one {group} {position:x}`"
+                    f"finish it with `microos event retry {group} {position:x}`"
                 )
             return False
         require_write(self._access, found.topic)

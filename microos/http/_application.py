@@ -40,7 +40,7 @@ from starlette.routing import BaseRoute, Mount, Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos import blocking
-from microos._admin.registry import operations
+from microos._admin.operations import operations
 from microos._base.limits import KIB, MIB
 from microos._base.networks import client_of
 from microos._node.node import Node

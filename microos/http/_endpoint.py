@@ -28,8 +28,9 @@ import msgspec
 import trio
 
 from microos._admin.cluster_view import current_members, milliseconds
+from microos._admin.operations import operations
 from microos._admin.parameters import UnixTime
-from microos._admin.registry import AdminCaller, AdminOperation, Arguments, operations
+from microos._admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._base.codec import DECODE_ERRORS
 from microos._node.node import Node
 from microos._security.access import Actor

@@ -11,7 +11,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from importlib.metadata import version
 from typing import Any, get_origin
 from urllib.parse import quote
 
@@ -21,6 +20,7 @@ import msgspec.inspect
 from microos._admin.operations.service_statistics import signature_of
 from microos._admin.parameters import UnixTime
 from microos._base.fields import field_docstrings
+from microos._base.version import microos_version
 from microos._node.node import Node
 from microos.http._endpoint import ETAG, HttpBinding
 from microos.http._events import BATCH, EVENT, JSON
@@ -90,7 +90,7 @@ def document(
     failure = _response("The request failed.", JSON, _object(error=error))
     return {
         "openapi": "3.1.0",
-        "info": {"title": f"microos: {cluster}", "version": version("microos")},
+        "info": {"title": f"microos: {cluster}", "version": microos_version()},
         "servers": [{"url": url}],
         "paths": paths,
         "components": {

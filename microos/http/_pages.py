@@ -14,10 +14,13 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
+from collections.abc import Iterator
 from functools import cached_property
 from hashlib import sha256
 from html import escape
-from pathlib import Path
+from importlib import resources
+from importlib.resources.abc import Traversable
+from pathlib import PurePath
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -28,8 +31,6 @@ from microos.http._responses import RawResponse
 
 if TYPE_CHECKING:
     from microos.auth._oidc import ExternalProvider
-
-FOLDER = Path(__file__).with_name("_console")
 
 TYPES = {
     ".css": "text/css",
@@ -56,8 +57,8 @@ class Console:
 
     @cached_property
     def _files(self) -> dict[str, bytes]:
-        paths = (path for path in sorted(FOLDER.rglob("*")) if path.suffix in TYPES)
-        return {path.relative_to(FOLDER).as_posix(): path.read_bytes() for path in paths}
+        folder = resources.files("microos.http") / "_console"
+        return dict(sorted(_read_files(folder)))
 
     @cached_property
     def _digest(self) -> str:
@@ -115,6 +116,15 @@ class Console:
         return self._respond(name, self._files[name], "public, max-age=31536000, immutable")
 
     def _respond(self, name: str, content: bytes, caching: str) -> RawResponse:
-        content_type = f"{TYPES[Path(name).suffix]}; charset=utf-8"
+        content_type = f"{TYPES[PurePath(name).suffix]}; charset=utf-8"
         headers = {"Content-Type": content_type, "Cache-Control": caching}
         return RawResponse(200, self._headers | headers, content)
+
+
+def _read_files(folder: Traversable, prefix: str = "") -> Iterator[tuple[str, bytes]]:
+    """Yield the relative path and content of each file to serve. `folder` may be in a zip file."""
+    for entry in folder.iterdir():
+        if entry.is_dir():
+            yield from _read_files(entry, f"{prefix}{entry.name}/")
+        elif PurePath(entry.name).suffix in TYPES:
+            yield prefix + entry.name, entry.read_bytes()

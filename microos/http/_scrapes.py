@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from microos._admin.registry import operations
+from microos._admin.operations import operations
 from microos._cluster.workers.siblings import parent_server
 from microos._node.node import Node
 from microos._telemetry.metric_registry import registry

@@ -20,13 +20,14 @@ import msgspec
 from microos._base.codec import Decoder, encode, encode_in_order
 from microos._base.handle import Handle
 from microos._base.platform import resident_memory
+from microos._base.version import microos_version
 from microos._cluster.calls.broadcast import ClusterQuery, preferred_members
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.durations import FAILED, REJECTED
 from microos._telemetry.metric import OVERFLOW
-from microos._telemetry.process_metrics import cpu_time, microos_version
+from microos._telemetry.process_metrics import cpu_time
 from microos._telemetry.span import CANCELLED
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError

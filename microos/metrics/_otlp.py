@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import os
 import time
-from importlib.metadata import version
 from typing import Any
 
 from microos._base.extras import missing_extra
 from microos._base.urls import redact_url
+from microos._base.version import microos_version
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.identity import identity
 from microos._telemetry.metric import START_TIME_NS
@@ -90,7 +90,7 @@ class OtlpExporter(PeriodicExporter):
         # Environment variables take precedence.
         variables = OTELResourceDetector().detect()
         resource = Resource.create({**names, "process.pid": os.getpid()}).merge(variables)
-        scope = InstrumentationScope("microos", version("microos"))
+        scope = InstrumentationScope("microos", microos_version())
         data = otel.ScopeMetrics(scope, metrics, "")
         # Create a new exporter for each export, so that a forked child never reuses its parent's
         # connection.

@@ -19,6 +19,7 @@ from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle, any_thread
+from microos._base.version import microos_version
 from microos._cluster.calls.broadcast import ClusterQuery, ask_member
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
@@ -599,7 +600,7 @@ class Monitor(Handle):
             usage_from_metrics(self._name, {family.name: family for family in families}),
             disk_free=free,
             disk_size=size,
-            version=process.microos_version(),
+            version=microos_version(),
             time=kernel.runtime.clock.wall(),
             reason=kernel.readiness.reason(),
             unheard=self._unheard(),

@@ -33,7 +33,8 @@ from typing import Any, get_args
 import pytest
 
 import microos
-from microos._admin.registry import AdminCaller, AdminOperation, operations
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller, AdminOperation
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._cluster.gateway import TOKEN_MAX_AGE
@@ -253,7 +254,6 @@ RESOURCES = [
         {
             **dict.fromkeys(("event.search", "event.topics", "event.groups"), {}),
             "event.tail": {"topic": "*", "since": 1.0},
-            "event.chain": {"key": "key"},
             "subscribe": {"patterns": ["news.*"]},
             "publish": {"topic": "other", "message": 1},
             "event.publish": {"topic": "other", "value": 1},
@@ -279,7 +279,7 @@ RESOURCES = [
             lambda node: node.event.topic(DEAD).publish(SECRET),
             lambda node: node.event.retry("orders"),
         ],
-        {"event.search": {"topic": DEAD}, "event.retry": {"topic": "orders"}},
+        {"event.search": {"topic": DEAD}, "event.retry_topic": {"topic": "orders"}},
     ),
     Resource(
         "failing events",
@@ -292,7 +292,7 @@ RESOURCES = [
         {
             "event.failing": {"group": "failing"},
             "event.dead_letters": {"group": "dead"},
-            "event.retry_one": {"group": "failing", "id": "1"},
+            "event.retry": {"group": "failing", "id": "1"},
             "event.skip": {"group": "dead", "id": "1"},
             "event.discard": {"group": "failing"},
         },
@@ -339,7 +339,7 @@ RESOURCES = [
             lambda node: node.config.delete("other"),
         ],
         {
-            **dict.fromkeys(("config.list", "config.audit", "config.documents"), {}),
+            **dict.fromkeys(("config.list", "config.documents"), {}),
             **dict.fromkeys(
                 ("config.get", "config.watch", "config.document", "config.sources"),
                 {"path": SECRET},

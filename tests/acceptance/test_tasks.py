@@ -13,7 +13,8 @@ import trio
 
 import microos
 from microos import LimitError, MicroosError, RejectedError, Service, Settings, UnavailableError
-from microos._admin.registry import AdminCaller, operations
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
 from microos._base import limits
 from microos._base.codec import encode
 from microos.errors import UnauthorizedError, UncertainError

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import microos
-from microos._admin.registry import operations
+from microos._admin.operations import operations
 from microos._base.codec import encode
 from microos._base.duration import DerivedTimeouts
 from microos._base.types import BootId, NodeId, registered_id, untrusted_node_id

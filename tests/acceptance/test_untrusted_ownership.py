@@ -10,7 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 import microos
-from microos._admin.registry import AdminCaller, operations
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.types import registered_id

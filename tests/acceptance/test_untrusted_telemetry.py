@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from microos._admin.registry import AdminCaller, operations
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
 from microos._base import limits
 from microos._base.codec import encode, encode_in_order
 from microos._cluster.calls.incoming import IncomingCall

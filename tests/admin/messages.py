@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from microos._admin.frames import MORE, ControlMessage, decode_value, pack_message
+from microos._admin.operations import operations
 from microos._admin.output import to_jsonable
-from microos._admin.registry import AdminCaller, operations
+from microos._admin.registry import AdminCaller
 from microos._base.clock import Clock, SystemClock
 from microos._base.codec import encode_in_order
 from microos._security.access import Authorizer

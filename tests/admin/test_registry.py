@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -13,7 +14,8 @@ import pytest
 import trio
 
 from microos._admin import registry
-from microos._admin.registry import operation, operations
+from microos._admin.operations import operations
+from microos._admin.registry import operation
 from microos._base.types import NodeId
 from microos._net.system import SystemNetwork
 from microos.errors import RejectedError, UnauthorizedError
@@ -53,7 +55,7 @@ def greet() -> Iterator[None]:
             yield Greeting(node.name, f"hello {name}")
 
     yield
-    del registry._operations["greet.once"], registry._operations["greet.each"]
+    del registry.DECLARED["greet.once"], registry.DECLARED["greet.each"]
 
 
 @pytest.mark.usefixtures("greet")
@@ -117,6 +119,14 @@ def test_neither_a_member_nor_a_client_can_reach_an_operation_with_an_ordinary_c
 def test_a_name_cannot_be_declared_twice() -> None:
     with pytest.raises(ValueError, match="declared twice"):
         operation("kv.put", scope="")(operations()["kv.put"].function)
+
+
+def test_every_module_of_operations_is_imported_by_its_package() -> None:
+    package = sys.modules[operations.__module__]
+
+    modules = {each.name for each in pkgutil.iter_modules(package.__path__)}
+
+    assert modules - vars(package).keys() == set()
 
 
 def test_every_operation_is_documented_and_typed() -> None:

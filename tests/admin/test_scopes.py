@@ -7,7 +7,8 @@ from typing import Any, cast
 import pytest
 import trio
 
-from microos._admin.registry import AdminCaller, operations
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
 from microos._base.clock import SystemClock
 from microos._security.access import (
     ADMIN,

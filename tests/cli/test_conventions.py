@@ -17,8 +17,8 @@ import click
 import msgspec
 import pytest
 
+from microos._admin.operations import operations
 from microos._admin.parameters import parse_time
-from microos._admin.registry import operations
 from microos._cli import daemon, logs, recover
 from microos._cli.commands import cli, run
 from microos._cli.derived import LOCAL_COMMANDS
@@ -74,7 +74,11 @@ def required_arguments(words: str) -> list[str]:
         for each in COMMANDS[words].params
         if each.required
     ]
-    options = {"account update": ["--scope", "a"], "event retention": ["--size", "1GB"]}
+    options = {
+        "account update": ["--scope", "a"],
+        "event retention": ["--size", "1GB"],
+        "event retry": ["mailer", "1"],
+    }
     return arguments + options.get(words, [])
 
 
@@ -192,6 +196,15 @@ def test_the_daemon_accepts_options_before_its_subcommand(
     printed = capsys.readouterr()
     assert printed.err.startswith("microos-node recover: --data-dir")
     assert 'name = "recover"' in printed.out
+
+
+@pytest.mark.usefixtures("no_node")
+@pytest.mark.parametrize("arguments", ["", "mailer", "mailer --topic a", "mailer 1 --topic a"])
+def test_event_retry_takes_either_one_event_or_a_topic(arguments: str) -> None:
+    ended = terminal.microos("event", "retry", *arguments.split())
+
+    assert ended.returncode == 2
+    assert "either GROUP and ID" in ended.stderr
 
 
 # Confirmation.

@@ -26,8 +26,7 @@ from msgspec.structs import replace
 import microos
 from microos import blocking
 from microos._admin.cluster_view import ClusterView
-from microos._admin.operations import dashboard, node_statistics
-from microos._admin.registry import operations
+from microos._admin.operations import dashboard, node_statistics, operations
 from microos.auth._cluster import AdmittedMachine
 from microos.http import create_app
 from microos.metrics import _traffic as traffic

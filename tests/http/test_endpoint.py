@@ -13,7 +13,8 @@ from starlette.testclient import TestClient
 import microos
 from microos import blocking
 from microos._admin import json_edits, registry
-from microos._admin.registry import operation, operations
+from microos._admin.operations import operations
+from microos._admin.registry import operation
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import format_key
 from microos.http import create_app
@@ -70,7 +71,7 @@ def restore_registry() -> Iterator[None]:
     declared = set(operations())
     yield
     for name in operations().keys() - declared:
-        del registry._operations[name]
+        del registry.DECLARED[name]
 
 
 def test_an_operation_is_unreachable_unless_it_declares_a_route(connect: Connect) -> None:

@@ -21,7 +21,7 @@ from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos._admin import registry
+from microos._admin.operations import operations
 from microos._admin.operations.event import publish_batch
 from microos._base import limits
 from microos._base.limits import KEY_SIZE
@@ -303,7 +303,7 @@ def test_new_events_can_be_followed_and_resumed(node: blocking.Node, client: Tes
         caller = HttpCaller.from_request(
             handle_of(node), ApiRequest("GET", "/events/tail", "", {}, {}, {})
         )
-        operation = registry.operations()["event.tail"]
+        operation = operations()["event.tail"]
         return StreamReader(operation, caller, {"topic": "parcel.sent", **arguments})
 
     def received(tail: StreamReader, count: int) -> list[Any]:

@@ -26,7 +26,7 @@ from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos._admin.registry import operations
+from microos._admin.operations import operations
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import format_key
 from microos.auth._guesses import FAILURE_BURST, FAILURE_INTERVAL

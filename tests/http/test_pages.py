@@ -5,14 +5,17 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from hashlib import sha256
+from pathlib import Path
 from typing import Any
 
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
+import microos.http
 from microos.http import create_app
-from microos.http._pages import FOLDER, TYPES
+from microos.http._pages import TYPES
 
+FOLDER = Path(microos.http.__file__).with_name("_console")
 SERVED = [path for path in FOLDER.rglob("*") if path.suffix in TYPES]
 
 

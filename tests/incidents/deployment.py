@@ -163,7 +163,9 @@ class Deployment(Processes):
         with self._fault("dead-letter"):
             self._publish("order.paid", country="Atlantis")
             yield
-        persistently(lambda: self.entry.ask("event.retry", topic="order.paid"), "it is retried")
+        persistently(
+            lambda: self.entry.ask("event.retry_topic", topic="order.paid"), "it is retried"
+        )
 
     @contextmanager
     def stuck_lock(self) -> Iterator[None]:
@@ -195,7 +197,7 @@ class Deployment(Processes):
 
     def _retry_failing_events(self) -> None:
         for failure in self.entry.ask("event.failing", group="mailer"):
-            self.entry.ask("event.retry_one", group="mailer", id=failure["id"])
+            self.entry.ask("event.retry", group="mailer", id=failure["id"])
 
     def _publish(self, topic: str, **fields: str) -> None:
         value = {"number": 0, **fields}

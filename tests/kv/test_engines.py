@@ -20,7 +20,8 @@ import trio
 
 import microos
 from microos import blocking
-from microos._admin.registry import AdminCaller, operations
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
 from microos.errors import (
     ConflictError,
     LimitError,

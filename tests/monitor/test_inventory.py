@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from microos._admin.registry import AdminCaller, operations
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
 from microos._base import limits
 from microos.errors import RejectedError, UnauthorizedError
 from microos.monitor._inventory import (

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from microos._admin.client import ControlClient
-from microos._admin.registry import operations
+from microos._admin.operations import operations
 from microos._base.limits import KEY_SIZE
 from microos._cli.commands import run
 from microos._security.keyring import format_key

@@ -312,7 +312,7 @@ def test_suspended_nodes_agree_with_the_others_when_they_resume(cluster: Process
     cluster.wait_until_formed()
 
     def has_all(node: Process) -> bool:
-        with node._client() as client, client.stream("event.chain", key="o-1") as events:
+        with node._client() as client, client.stream("event.search", key="o-1") as events:
             values = [event["value"] for event in events]
         numbers = [each["number"] for each in node.ask("policy.list")["rules"]]
         meanwhile = node.read("meanwhile", latest=False)["value"]

@@ -212,15 +212,17 @@ def test_ring_replaces_force_removed_nodes(nodes: Processes) -> None:
 
 
 def test_config_commands_show_and_undo_changes(single_node: Process) -> None:
+    own: dict[str, Any] = {"MICROOS_NODE": single_node.address, "MICROOS_CLUSTER": CLUSTER}
+
     def microos(*arguments: str) -> Ended:
-        own: dict[str, Any] = {"MICROOS_NODE": single_node.address, "MICROOS_CLUSTER": CLUSTER}
         return terminal.microos("config", *arguments, **own)
 
     microos("set", "undo", '{"a": 1, "b": 1}', "--reason", "first")
     microos("set", "undo.a", "2")
     diff = microos("diff", "undo", "1")
     rolled_back = microos("rollback", "undo", "1")
-    audit = data(microos("audit", "--name", "undo", "--since", "10m", "--json"))
+    records = data(terminal.microos("audit", "--since", "10m", "--json", **own))
+    audit = [record for record in records if record["target"] == "undo"]
     sources = data(microos("sources", "undo", "--json"))
 
     changed = [line for line in diff.stdout.splitlines()[2:] if line[0] in "+-"]
@@ -258,7 +260,6 @@ config watch limits --count 1
 config history limits
 config rollback limits 1
 config diff limits 1
-config audit
 config sources limits
 config delete limits --yes
 kv put carts ann ["book"]
@@ -275,10 +276,9 @@ db count shop orders
 db delete shop orders o-1 --yes
 event publish order.packed 1 --key o-1
 event search order.packed
-event chain o-1
 event groups
 event retention
-event retry order.packed
+event retry --topic order.packed
 lock nightly -- true
 leader nightly -- true
 locks
@@ -318,7 +318,7 @@ WITH_OWN_TESTS = {
     ),  # These stop or replace parts of the cluster.
     *("unlock", "forget service", "forget node"),  # These need a stuck lock or an outage.
     # These need failed events.
-    *(f"event {name}" for name in ("failing", "dead-letters", "retry-one", "skip", "discard")),
+    *(f"event {name}" for name in ("failing", "dead-letters", "skip", "discard")),
     *("task show", "task cancel", "task retry"),  # These need a task.
     "kv move",  # Needs an external engine.
     "event delete-group",  # Needs a group without consumers.

@@ -52,7 +52,7 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
         assert (code, errors) == (0, "")
         return [json.loads(each)["value"] for each in found]
 
-    assert values("chain o-1") == [{"total": 995}, "cash"]
+    assert values("search --key o-1") == [{"total": 995}, "cash"]
     assert values("search") == [{"total": 995}, "cash", 5]
     assert values("search order.placed --reverse --limit 2") == [5, {"total": 995}]
     _, (newest,), errors = event("search order.placed --reverse --limit 1")
@@ -122,9 +122,9 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
         event("publish mail.wanted --text hello")
         eventually(lambda: event("search mail.wanted.dlq")[1], "there is a dead letter")
         is_broken = False
-        assert event("retry mail.wanted")[1] == ["dead letters republished: 1"]
+        assert event("retry --topic mail.wanted")[1] == ["dead letters republished: 1"]
         eventually(lambda: handled, "it is handled")
-        assert event("retry mail.wanted")[1] == ["dead letters republished: 0"]
+        assert event("retry --topic mail.wanted")[1] == ["dead letters republished: 0"]
 
         def group() -> dict[str, Any]:
             (found,) = json.loads(event("groups --json")[1][0])

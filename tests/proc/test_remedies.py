@@ -64,7 +64,7 @@ def test_failed_events_are_listed_retried_and_skipped(run: Run, single_node: Pro
         eventually(lambda: dead_letters().keys() == broken, "all events are dead letters")
         ids = dead_letters()
         broken.remove("ann")
-        run(f"event retry-one once {ids['ann']}")
+        run(f"event retry once {ids['ann']}")
         run(f"event skip once {ids['bob']} --yes")
         eventually(lambda: handled == ["ann"], "the dead letter is handled")
         eventually(lambda: dead_letters().keys() == {"eve", "joe"}, "two dead letters remain")

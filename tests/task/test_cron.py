@@ -11,8 +11,8 @@ import pytest
 
 from microos import Service, Settings
 from microos.task._cron import CronTicksSkipped
-from microos.task._inspector import ScheduleStatus
 from microos.task._machine import TaskMachine
+from microos.task._summary import ScheduleStatus
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
+import microos.auth
 from microos._admin.output import Acknowledged, table, time_cell
 from microos._admin.parameters import WAIT_MAX, CliSyntax, MemberName, ServiceName
 from microos._admin.registry import GROUPS, operation
@@ -14,7 +15,6 @@ from microos._security.access import ADMIN
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.auth._cluster import AdmittedMachine
 
 GROUPS["cluster"] = """Admit and revoke machines, and rotate cluster keys.
 
@@ -47,7 +47,7 @@ class BackupSecret(Struct):
         revoked_at=lambda row: time_cell("revoked_at")(row) if row["is_revoked"] else "",
     ),
 )
-async def list_machines(node: Node) -> list[AdmittedMachine]:
+async def list_machines(node: Node) -> list[microos.auth.AdmittedMachine]:
     """List the admitted and revoked machines.
 
     SERVICES lists the services that a machine may register.

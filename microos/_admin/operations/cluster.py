@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 from msgspec import Struct
 
+import microos.monitor
+import microos.router
 from microos._admin.output import Output, TextTable, project, properties, table
 from microos._admin.registry import AdminCaller, Arguments, operation
 from microos._cluster.statistics import NodeStatistics
@@ -17,8 +19,6 @@ from microos.errors import NoQuorumError, RejectedError, ShutdownError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.monitor._findings import Finding
-    from microos.router._statistics import EndpointStatistics
 
 DOCTOR_WAIT = 1.0
 """Seconds that `doctor` waits for the statistics of the other nodes."""
@@ -43,7 +43,7 @@ class NodeStatus(NodeStatistics, frozen=True, kw_only=True):
 
     readiness_probe: str
     calls: dict[str, int]
-    endpoints: tuple[EndpointStatistics, ...]
+    endpoints: tuple[microos.router.EndpointStatistics, ...]
     store: dict[str, int]
     """Local KV store statistics. Empty until the node has started."""
 
@@ -149,7 +149,7 @@ def _show_findings(findings: Any, _: Arguments) -> Output:
 @operation("doctor", scope="microos:node:read", anonymous=True, show=_show_findings)
 async def doctor(
     node: Node, *, level: Literal["warning", "critical"] = "warning", caller: AdminCaller
-) -> list[Finding]:
+) -> list[microos.monitor.Finding]:
     """Diagnose problems in the cluster and suggest remedies.
 
     The command checks every node and lists the most urgent problems first. A problem is `critical`

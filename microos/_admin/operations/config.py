@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+import microos.config
 from microos._admin.output import (
     Output,
     StderrNotice,
@@ -21,7 +22,7 @@ from microos._admin.output import (
     to_jsonable,
     value_only,
 )
-from microos._admin.parameters import HIDDEN, AuditLimit, CliSyntax, Json, UnixTime, Version
+from microos._admin.parameters import HIDDEN, CliSyntax, Json, Version
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation
 from microos._base import limits
 from microos._security.access import ADMIN
@@ -29,9 +30,6 @@ from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos._security.audit import AuditRecord
-    from microos.config._layers import ConfigSource
-    from microos.config._value import ConfigErrorDetail
 
 GROUPS["config"] = """Read, change and watch the cluster-wide configuration.
 
@@ -75,7 +73,7 @@ class ConfigWritten(Struct, omit_defaults=True):
     version: int
     overridden_by: str = ""
     """The higher-priority layer that overrides the value on this node, if any."""
-    errors: tuple[ConfigErrorDetail, ...] = ()
+    errors: tuple[microos.config.ConfigErrorDetail, ...] = ()
     """The validation errors that running services reported, if the write was forced."""
     dry_run: bool = False
     """Whether the value was validated but not stored. If so, `version` is the current version."""
@@ -371,47 +369,6 @@ async def rollback(
     return ConfigWritten(path, version)
 
 
-@operation(
-    "config.audit",
-    scope="microos:config:read",
-    show=table("time actor node action target version details", time=time_cell("time")),
-)
-async def audit(
-    node: Node,
-    *,
-    name: Name = "",
-    author: Annotated[str, Meta(max_length=limits.LABEL_LENGTH), CliSyntax(metavar="NODE")] = "",
-    since: UnixTime = 0.0,
-    limit: AuditLimit = 100,
-    offset: Annotated[int, Meta(ge=0, le=limits.AUDIT_RECORDS_MAX)] = 0,
-    reverse: bool = False,
-    namespace: Name = "default",
-) -> list[AuditRecord]:
-    """List recent changes to all documents, newest first.
-
-    Args:
-        name: Show only changes to this document.
-        author: Show only changes made by this node.
-        since: Show only changes since this time, such as 1h (ago) or 2026-12-31T18:00.
-        limit: The maximum number of changes to show.
-        offset: The number of changes to skip.
-        reverse: Show the oldest changes first.
-        namespace: The documents' namespace. Use `microos` for the built-in documents `routes` and
-            `log-levels`.
-    """
-    return list(
-        node.config.audit(
-            name,
-            author=author,
-            since=since,
-            limit=limit,
-            offset=offset,
-            reverse=reverse,
-            namespace=namespace,
-        )
-    )
-
-
 def _show_sources(sources: Any, arguments: Arguments) -> Output:
     details = "value" if arguments["path"] else "state documents age error"
     yield TextTable(sources, f"layer name {details}")
@@ -425,7 +382,7 @@ def _unset_path(sources: Any, arguments: Arguments) -> str:
 @operation("config.sources", scope="microos:config:read", not_found=_unset_path, show=_show_sources)
 async def sources(
     node: Node, path: Annotated[Name, CliSyntax(complete="documents")] = ""
-) -> list[ConfigSource]:
+) -> list[microos.config.ConfigSource]:
     """List the sources of the node's configuration.
 
     With PATH, show the value that each source provides for that path. Later sources override

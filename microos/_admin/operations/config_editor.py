@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, Struct, UnsetType
 
+import microos.config
 from microos._admin.cluster_view import milliseconds
 from microos._admin.operations.config import Path
 from microos._admin.output import project
@@ -15,7 +16,6 @@ from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.config._value import ConfigErrorDetail
 
 
 class DocumentSummary(Struct):
@@ -46,7 +46,7 @@ class DocumentHistory(Struct):
 
 
 class DocumentValidation(Struct):
-    errors: list[ConfigErrorDetail]
+    errors: list[microos.config.ConfigErrorDetail]
 
 
 @view(
@@ -54,7 +54,7 @@ class DocumentValidation(Struct):
     "GET /config",
     scope="microos:config:read",
     resource="config.list",
-    includes=("config.audit",),
+    includes=("config.history",),
     local=True,
 )
 async def list_documents(node: Node) -> list[DocumentSummary]:
@@ -101,10 +101,9 @@ async def validate(
 ) -> DocumentValidation:
     """Validate a value against the types that running applications declare, without saving it."""
     from microos._admin.json_edits import apply_edits
-    from microos.config._value import ConfigErrorDetail
 
     try:
         value, _ = await apply_edits(node, path, value, base_version)
         return DocumentValidation(list(await node.config.check(path, value)))
     except (RejectedError, TypeError) as error:
-        return DocumentValidation([ConfigErrorDetail(path, str(error))])
+        return DocumentValidation([microos.config.ConfigErrorDetail(path, str(error))])

@@ -26,6 +26,7 @@ from microos._admin.cluster_view import (
 )
 from microos._admin.registry import AdminCaller, view
 from microos._base.limits import RING_SLOTS
+from microos._base.version import microos_version
 from microos._security.access import current_identity
 from microos.monitor._findings import Finding, FindingLink
 
@@ -99,7 +100,6 @@ class ClusterSummary(Struct):
 )
 async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name, members and health, and the authenticated account."""
-    from microos._telemetry.process_metrics import microos_version
 
     cluster, account = ClusterView(node), current_identity()
     nodes = [NodeState(*each) for each in cluster.states.items()]
@@ -297,7 +297,7 @@ class ClusterCharts(Struct):
 
 
 def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
-    if not cluster.node._kernel.access.has_scope("config.audit", "microos:config:read"):
+    if not cluster.node._kernel.access.has_scope("config.history", "microos:config:read"):
         return []
     changes = cluster.node.config.audit(since=cluster.now / 1000 - cluster.period, limit=5)
     return [ChartAnnotation(milliseconds(each.time), f"config {each.target}") for each in changes]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+import microos.db
 from microos._admin.cluster_view import (
     CallRates,
     ClusterView,
@@ -24,8 +25,6 @@ from microos.errors import MicroosError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.db._databases import ServedBy
-    from microos.db._table import Record
 
 GROUPS["db"] = "Query and modify records in the cluster's databases."
 
@@ -70,7 +69,7 @@ class DatabaseDeregistered(Struct):
 
 
 @operation("db", scope="microos:db:read", command=None, show=table("database kind node health"))
-async def databases(node: Node) -> list[ServedBy]:
+async def databases(node: Node) -> list[microos.db.ServedBy]:
     """List all databases with the nodes that serve them."""
     return list(node.db.all())
 
@@ -98,7 +97,7 @@ async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[
 )
 async def read(
     node: Node, database: DatabaseName, table: TableName, id: RecordId, *, timeout: float
-) -> Record[Any] | None:
+) -> microos.db.Record[Any] | None:
     """Print a record as JSON.
 
     With --json, the output includes the record's version and timestamps. The exit code is 1 if the
@@ -125,7 +124,7 @@ async def search(
     reverse: bool = False,
     limit: Annotated[int, Meta(ge=1)] = 10,
     timeout: float,
-) -> AsyncIterator[Record[Any]]:
+) -> AsyncIterator[microos.db.Record[Any]]:
     """Print the records that match all conditions.
 
     A FIELD may have the suffix __in, __prefix, __lt, __lte, __gt or __gte. Enclose numeric strings
@@ -252,7 +251,7 @@ class DatabaseTraffic(CallRates):
     name: str
     kind: str
     health: HealthLevel
-    nodes: list[ServedBy]
+    nodes: list[microos.db.ServedBy]
 
 
 @view("db.traffic", "GET /databases", scope="microos:db:read", resource="db")
@@ -271,7 +270,7 @@ async def list_traffic(
 
 
 class RecordPage(Struct):
-    records: list[Record[Any]]
+    records: list[microos.db.Record[Any]]
     next: str
     """The `after` value for the next page, or an empty string if this is the last page."""
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+import microos.event
 from microos._admin.cluster_view import milliseconds
 from microos._admin.output import Output, json_text, local_time, project, table
 from microos._admin.parameters import (
@@ -26,8 +27,7 @@ from microos.errors import RejectedError, UnavailableError, UncertainError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.event._delegated import GroupInfo
-    from microos.event._record import Event, FailedEvent
+    from microos.event._record import FailedEvent
 
 GROUPS["event"] = """Publish, read and manage durable events.
 
@@ -179,7 +179,9 @@ async def publish(
     )
 
 
-def _make_encodable(event: Event[Any], caller: AdminCaller) -> Event[Any]:
+def _make_encodable(
+    event: microos.event.Event[Any], caller: AdminCaller
+) -> microos.event.Event[Any]:
     """Encode the event's value as JSON text if it contains an integer too large for MessagePack."""
     if caller.sends_json:
         return event
@@ -214,7 +216,7 @@ async def tail(
     key: Annotated[str, HIDDEN] = "",
     after: Annotated[Position | None, HIDDEN] = None,
     caller: AdminCaller,
-) -> AsyncIterator[Event[Any]]:
+) -> AsyncIterator[microos.event.Event[Any]]:
     """Print events as they are published.
 
     The command runs until it is interrupted.
@@ -254,7 +256,7 @@ async def search(
     limit: Annotated[int, Meta(ge=1, le=limits.EVENT_BATCH_SIZE + 1)] = 10,
     reverse: bool = False,
     caller: AdminCaller,
-) -> AsyncIterator[Event[Any]]:
+) -> AsyncIterator[microos.event.Event[Any]]:
     """Search the retained events, oldest first.
 
     Args:
@@ -267,6 +269,7 @@ async def search(
 
     Examples:
         microos event search 'order.*' --since 2h --limit 100
+        microos event search --key o-1
         microos event search order.placed.dlq --reverse
     """
     for event in await node.event.search(
@@ -282,26 +285,13 @@ async def search(
         yield _make_encodable(event, caller)
 
 
-@operation("event.chain", scope="microos:event:read", show=_show_event)
-async def chain(
-    node: Node, key: Annotated[str, Meta(min_length=1)], *, caller: AdminCaller
-) -> AsyncIterator[Event[Any]]:
-    """Print all events for a key, across topics, oldest first.
-
-    Example:
-        microos event chain o-1
-    """
-    for event in await node.event.chain(key):
-        yield _make_encodable(event, caller)
-
-
 @operation(
     "event.groups",
     scope="microos:event:read",
     http="GET /groups",
     show=table("name patterns consumers lag failing dead_letters"),
 )
-async def groups(node: Node) -> list[GroupInfo]:
+async def groups(node: Node) -> list[microos.event.GroupInfo]:
     """List the consumer groups and their lag.
 
     LAG is the number of events that a group has yet to handle, capped at 10000. FAILING is the
@@ -365,7 +355,7 @@ async def failing(
 ) -> list[ListedFailure]:
     """List the events that a consumer group is retrying.
 
-    Each entry starts with the ID that `microos event retry-one` and `microos event skip` accept,
+    Each entry starts with the ID that `microos event retry` and `microos event skip` accept,
     and shows the payload, the number of attempts, the last error and the trace. A failing event
     blocks the later events with the same key.
 
@@ -407,21 +397,21 @@ def _show_resolved(outcome: str) -> Callable[[Any, Arguments], Output]:
 
 
 @operation(
-    "event.retry_one",
+    "event.retry",
     scope="microos:event:write",
     http="POST /groups/{group}/events/{id}/retry",
     show=_show_resolved("will be redelivered"),
 )
-async def retry_one(
-    node: Node, group: GroupName, id: FailureId, *, timeout: float
-) -> FailureResolved:
-    """Retry one failing event or dead letter now.
+async def retry(node: Node, group: GroupName, id: FailureId, *, timeout: float) -> FailureResolved:
+    """Retry a failing event or dead letters now.
 
-    ID comes from `microos event failing` or `microos event dead-letters`. The command is
-    idempotent, and is recorded in the audit log.
+    ID comes from `microos event failing` or `microos event dead-letters`. Only the consumer group
+    that failed to handle an event receives it again, and dead letters that were already retried or
+    skipped are left out. The command is recorded in the audit log.
 
-    Example:
-        microos event retry-one mailer 1002a
+    Examples:
+        microos event retry mailer 1002a
+        microos event retry --topic order.placed
     """
     return FailureResolved(id, await node.event.retry_one(group, id, timeout=timeout))
 
@@ -473,21 +463,15 @@ async def discard(node: Node, group: GroupName, *, timeout: float) -> DeadLetter
     return DeadLettersDiscarded(await node.event.discard(group, timeout=timeout))
 
 
-@operation(
-    "event.retry",
+@view(
+    "event.retry_topic",
+    "POST /streams/{topic}/retry",
     scope="microos:event:write",
-    http="POST /streams/{topic}/retry",
+    resource="event.retry",
     show="dead letters republished: {count}",
 )
-async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersRetried:
-    """Republish a topic's dead letters.
-
-    Each dead letter is republished once, and only to the consumer group that failed to handle it.
-    Dead letters that were discarded with `microos event skip` are left out.
-
-    Example:
-        microos event retry order.placed
-    """
+async def retry_topic(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersRetried:
+    """Republish a topic's dead letters, each to the consumer group that failed to handle it."""
     return DeadLettersRetried(await node.event.retry(topic, timeout=timeout))
 
 
@@ -611,14 +595,14 @@ class TopicSummary(Struct):
     name: str
     time: int
     """The Unix time of the topic's newest event, in milliseconds."""
-    groups: list[GroupInfo]
+    groups: list[microos.event.GroupInfo]
     event_count: int = 0
 
 
 class TopicList(Struct):
     searched: int
     streams: list[TopicSummary]
-    idle_groups: list[GroupInfo]
+    idle_groups: list[microos.event.GroupInfo]
     """The consumer groups that don't subscribe to any of these topics."""
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
+import microos.sync
 from microos._admin.output import Acknowledged, Output, TextTable, if_empty, project, time_cell
 from microos._admin.parameters import HIDDEN, CliSyntax, Ttl
 from microos._admin.registry import AdminCaller, Arguments, operation
@@ -14,7 +15,6 @@ from microos._base import limits
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.sync._messages import LockWaiter
 
 LockName = Annotated[str, Meta(max_length=limits.LOCK_NAME_LENGTH), CliSyntax(complete="locks")]
 
@@ -96,7 +96,7 @@ class LockHolder(Struct):
     age: float
     """Seconds since the lock was acquired."""
     waiters: int
-    queue: tuple[LockWaiter, ...]
+    queue: tuple[microos.sync.LockWaiter, ...]
     """The first 20 waiters. If a lock has several holders, only the first lists them."""
 
 
@@ -134,7 +134,7 @@ async def owners(node: Node, name: LockName = "") -> list[LockHolder]:
     holders, previous = [], None
     for each in node.sync.owners():
         if name in ("", each.name):
-            queue: tuple[LockWaiter, ...] = ()
+            queue: tuple[microos.sync.LockWaiter, ...] = ()
             if each.waiters and previous != (each.namespace, each.name):
                 queue = node.sync.waiters(each.name, namespace=each.namespace, limit=LISTED_WAITERS)
             previous = each.namespace, each.name

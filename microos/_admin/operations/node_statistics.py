@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
 
+import microos.monitor
 from microos._admin.cluster_view import ClusterView, Period, failing_checks, milliseconds
 from microos._admin.registry import AdminCaller, view
 from microos._base.types import NodeId, registered_id
@@ -14,7 +15,6 @@ from microos._base.types import NodeId, registered_id
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.auth._cluster import AdmittedMachine
-    from microos.monitor._checks import CheckResult
 
 RaftRoleName = Literal["leader", "follower", "learner", "observer"]
 
@@ -44,7 +44,7 @@ class NodeDetail(Struct):
     """
     memory_bytes: int | None = None
     uptime_s: float | None = None
-    checks: list[CheckResult] = []
+    checks: list[microos.monitor.CheckResult] = []
     """The health checks that are failing, with their output."""
 
 

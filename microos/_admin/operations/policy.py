@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+import microos.auth
+import microos.monitor
 from microos._admin.operations.accounts import AccountSummary, list_accounts
 from microos._admin.output import Output, TextTable, missing_notice, project, table, time_cell
 from microos._admin.parameters import AuditLimit, CliSyntax, UnixTime
-from microos._admin.registry import GROUPS, Arguments, operation, operations, view
+from microos._admin.registry import DECLARED, GROUPS, Arguments, operation, view
 from microos._security.access import (
     ADMIN,
     ADMIN_READ,
@@ -26,9 +28,8 @@ from microos.errors import ConflictError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos._security.audit import AuditRecord
     from microos.auth._auth import Auth
-    from microos.monitor._monitor import ClusterDenials, Denial
+    from microos.monitor._monitor import Denial
 
 GROUPS["policy"] = """Manage the authorization policy.
 
@@ -86,7 +87,7 @@ def decide(
     auth: Auth, resource: str, account: str, source: str, scope: str | None = None
 ) -> Decision:
     """Return the policy's decision, including the scope check for an admin operation."""
-    for each in operations().values():
+    for each in DECLARED.values():
         if each.scope and COMMAND + each.resource == resource:
             scope = command_scope(each.scope, auth.accounts._get(account).scopes if account else ())
             break
@@ -252,7 +253,7 @@ def _show_denials(report: Any, _: Arguments) -> Output:
 
 
 @operation("policy.denials", scope="microos:policy:read", show=_show_denials)
-async def denials(node: Node, *, timeout: float) -> ClusterDenials:
+async def denials(node: Node, *, timeout: float) -> microos.monitor.ClusterDenials:
     """List the requests that the policy denied or would deny.
 
     Counts are reset when a node restarts. LAST is the time of the most recent denial.
@@ -274,7 +275,9 @@ async def denials(node: Node, *, timeout: float) -> ClusterDenials:
     scope=ADMIN_READ,
     show=table("time actor node action target details", time=time_cell("time")),
 )
-async def audit(node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100) -> list[AuditRecord]:
+async def audit(
+    node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100
+) -> list[microos.auth.AuditRecord]:
     """Show the audit log, newest first.
 
     The log records logins, rejected tokens, backups, forced lock releases, operators' actions on

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+import microos.monitor
 from microos._admin.cluster_view import (
     CallEdge,
     CallRates,
@@ -29,7 +30,6 @@ from microos.errors import MicroosError, RejectedError
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.metrics._traffic import CallSeries
-    from microos.monitor._checks import CheckResult
 
 TOPICS_TIMEOUT = 2.0
 """Seconds that the service map waits for the event store."""
@@ -218,7 +218,7 @@ class ServiceDetail(ServiceTraffic):
     """The chart points for `p50` and `p99`, in milliseconds."""
     annotations: list[ChartAnnotation]
     alerts: list[Alert]
-    checks: list[CheckResult]
+    checks: list[microos.monitor.CheckResult]
     """The health checks that are failing, with their output."""
 
 

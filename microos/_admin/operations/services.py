@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+import microos.discovery
+import microos.monitor
+import microos.router
 from microos._admin.output import (
     Acknowledged,
     Output,
@@ -29,11 +32,6 @@ from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.discovery._discovery import InstanceChange
-    from microos.discovery._record import Subscription
-    from microos.monitor._checks import CheckResult
-    from microos.monitor._monitor import ServiceHealth
-    from microos.router._explain import RankedInstance
 
 EndpointSchemas = dict[str, Any]
 """An endpoint's JSON schemas, whose structure depends on the application's types."""
@@ -59,7 +57,7 @@ class InstanceStatus(Struct):
     labels: Mapping[str, str]
     endpoints: tuple[str, ...]
     state: str
-    subscriptions: tuple[Subscription, ...]
+    subscriptions: tuple[microos.discovery.Subscription, ...]
     health: str
     zone: str
     stale: bool
@@ -73,8 +71,8 @@ class EngineFailure(Struct):
 
 
 class HealthReport(Struct):
-    services: list[ServiceHealth]
-    checks: list[CheckResult]
+    services: list[microos.monitor.ServiceHealth]
+    checks: list[microos.monitor.CheckResult]
     missing: tuple[str, ...]
     engines: list[EngineFailure] | None
     """The engines that nodes can't use, or null if the caller lacks `microos:node:read`."""
@@ -156,7 +154,7 @@ async def changes(
     after: UnixTime = 0.0,
     limit: Annotated[int, Meta(ge=1, le=limits.INSTANCE_CHANGES_MAX)] = 100,
     offset: Annotated[int, Meta(ge=0)] = 0,
-) -> list[InstanceChange]:
+) -> list[microos.discovery.InstanceChange]:
     """List recent changes to service instances, newest first."""
     return list(node.discovery.history(service, after=after, limit=limit, offset=offset))
 
@@ -303,6 +301,6 @@ async def split(
     not_found=if_empty("no instance found for endpoint {endpoint!r}"),
     show=table("node version zone score reasons"),
 )
-async def explain(node: Node, endpoint: EndpointName) -> list[RankedInstance]:
+async def explain(node: Node, endpoint: EndpointName) -> list[microos.router.RankedInstance]:
     """List an endpoint's instances in the router's order of preference, and explain each rank."""
     return list(node.router.explain(endpoint))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
+import microos.task
 from microos._admin.output import (
     Acknowledged,
     Cell,
@@ -22,11 +23,10 @@ from microos._admin.parameters import CliSyntax
 from microos._admin.registry import GROUPS, Arguments, operation, view
 from microos._base import limits
 from microos.errors import ConflictError, RemoteProtocolError
+from microos.task._summary import ScheduleStatus, TaskCounts
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.task._inspector import ScheduleStatus, TaskCounts
-    from microos.task._record import TaskStatus
 
 GROUPS["task"] = """Inspect and manage background tasks and schedules."""
 
@@ -58,7 +58,7 @@ async def list_tasks(
     state: Annotated[StateFilter, CliSyntax(metavar="STATE")] = "any",
     limit: Annotated[int, Meta(ge=1, le=limits.TASKS_LISTED_MAX)] = 50,
     timeout: float,
-) -> list[TaskStatus]:
+) -> list[microos.task.TaskStatus]:
     """List tasks, most recently enqueued first.
 
     Args:

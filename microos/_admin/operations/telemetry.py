@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+import microos.log
+import microos.metrics
+import microos.trace
 from microos._admin.output import (
     Output,
     TextTable,
@@ -26,11 +29,6 @@ from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.log._logs import LogQueryResult
-    from microos.log._recent import LogLine
-    from microos.metrics._traffic import TrafficHistory
-    from microos.trace._traces import TraceSearchResult
-    from microos.trace._tree import SpanRow
 
 GROUPS["log"] = "Change log levels at runtime."
 
@@ -63,7 +61,7 @@ class MetricTotal(Struct, kw_only=True):
 
 class TraceTree(Struct):
     id: str
-    spans: list[SpanRow]
+    spans: list[microos.trace.SpanRow]
     missing: tuple[str, ...]
     cause: str = ""
     """The ID of the span in which the trace's failure originated, if the trace failed."""
@@ -82,7 +80,7 @@ async def logs(
     after: Annotated[Mapping[str, float], HIDDEN] = {},
     limit: Annotated[int, Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100,
     timeout: float,
-) -> LogQueryResult:
+) -> microos.log.LogQueryResult:
     """Print or follow the logs of all nodes.
 
     Each process buffers its most recent log lines in memory, and this command merges the lines from
@@ -142,7 +140,7 @@ async def tail_logs(
     since: UnixTime | None = None,
     *,
     caller: AdminCaller,
-) -> AsyncIterator[LogLine]:
+) -> AsyncIterator[microos.log.LogLine]:
     """Stream the log lines of all nodes, from now on or since a given time."""
     filters: Any = {"service": service, "on": on, "level": level, "text": text, "trace": trace}
     start = caller.clock.wall() if since is None else since
@@ -223,7 +221,7 @@ async def sum_metric(
 
 
 @operation("history", scope="microos:node:read", command=None, binary=True)
-async def history(node: Node, *, timeout: float) -> TrafficHistory:
+async def history(node: Node, *, timeout: float) -> microos.metrics.TrafficHistory:
     """Return the latest traffic report from every node."""
     return await node.history.read(is_live=True, timeout=min(timeout / 2, 0.8))
 
@@ -252,7 +250,7 @@ async def search_traces(
     until: Annotated[float, HIDDEN] | None = None,
     limit: Annotated[int, Meta(ge=1, le=limits.TRACE_RESULTS_MAX)] = 10,
     timeout: float,
-) -> TraceSearchResult:
+) -> microos.trace.TraceSearchResult:
     """List recent traces, newest first.
 
     Failed and slow traces are stored for an hour; each node stores at most `trace.rate` traces per

@@ -1,0 +1,40 @@
+"""Summaries of the stored tasks and schedules. The CLI imports them, so they must not need trio."""
+
+from typing import Literal
+
+import msgspec
+
+
+class TaskCounts(msgspec.Struct):
+    """The number of stored tasks of one function, by state."""
+
+    name: str
+    has_workers: bool
+    """Whether a running service declares the function."""
+    scheduled: int = 0
+    queued: int = 0
+    running: int = 0
+    retrying: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    cancelled: int = 0
+
+
+class ScheduleStatus(msgspec.Struct):
+    """A cron schedule and its progress."""
+
+    name: str
+    expression: str
+    timezone: str
+    state: Literal["active", "stopped", "removed"]
+    """`stopped` if the service is down, and `removed` if it runs without this schedule."""
+    next_tick: float
+    """When the schedule is next due, as Unix time."""
+    last_run: str
+    """The ID of the last task that the schedule enqueued."""
+    last_state: str
+    """The state of that task, or an empty string if it has expired."""
+    missed: int
+    """The number of ticks that were too late to run."""
+    overlapped: int
+    """The number of ticks that were skipped because the previous run hadn't finished."""
