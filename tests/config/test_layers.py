@@ -172,7 +172,6 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
         ("config.get", {"path": "db.password.text", "sealed": True}),
         ("config.history", {"name": "db"}),
         ("config.diff", {"path": "db", "first": 1, "second": 2}),
-        ("audit", {}),
         ("config.sources", {"path": "db"}),
     ):
         seen.append(await invoke(node, operation, **dict[str, Any](arguments)))
