@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[1]
 SETTINGS = """\
 # Settings
 
-Generated from `microos/settings.py` by `make docs`. Do not edit.
+Generated from `microos/settings/` by `make docs`. Do not edit.
 
 A node reads its settings once, at startup. If any are invalid, it reports every error and exits.
 Settings are loaded from the following sources, with later sources taking precedence:

@@ -24,7 +24,7 @@ EXEMPT = {
     "_storage/system.py": ("*", "real files and the writing thread"),
     "_cluster/workers/siblings.py": ("*", "real processes and file locks"),
     "_cluster/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
-    "settings.py": ("load", "reads files and the environment, once, before a node opens"),
+    "settings/_settings.py": ("load", "reads files and the environment, once, before a node opens"),
     "service/_current.py": ("nodes", "the open nodes of the process, for `current_node()` alone"),
     "_node/cached.py": (
         "_namespace_of",

@@ -290,7 +290,8 @@ def test_import_microos_loads_few_modules() -> None:
     loaded = loaded_by("import microos")
 
     assert not loaded & EXPENSIVE
-    assert {name for name in loaded if name.startswith("microos.")} == {
+    own = {name for name in loaded if name.startswith("microos.")}
+    assert {name for name in own if not name.startswith("microos.settings.")} == {
         "microos.errors",
         "microos._base",
         "microos._base.duration",

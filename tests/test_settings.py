@@ -18,13 +18,13 @@ from microos._base.limits import KEY_SIZE
 from microos._security.keyring import format_key
 from microos.errors import SettingsError
 from microos.settings import (
-    _FIELD_TYPES,
     GossipSettings,
     RaftSettings,
     RingSettings,
     Settings,
     SyncSettings,
 )
+from microos.settings._settings import _FIELD_TYPES
 
 KEY = format_key(bytes(range(32)))
 TEXT = st.text("""aZ9"'\\#=[é→💡""", max_size=8)
@@ -434,11 +434,11 @@ def test_explain_describes_every_field() -> None:
 
 
 def test_every_field_is_used() -> None:
-    package = Path(microos.settings.__file__).parent
+    package = Path(microos.settings.__file__).parents[1]
     code = "".join(
         file.read_text(encoding="utf-8")
         for file in package.rglob("*.py")
-        if file.name != "settings.py"
+        if file.parent.name != "settings"
     )
 
     fields = {name.rpartition(".")[2] for name in _FIELD_TYPES}

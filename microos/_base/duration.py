@@ -21,7 +21,7 @@ def duration_seconds(text: str) -> float | None:
 class DerivedTimeouts(Struct, frozen=True):
     """The internal timeouts that follow from the election timeout E, in seconds.
 
-    `_validate_timing` in `settings.py` checks them, along with the relations between the settings.
+    `validate_sync` in `settings/_sync.py` checks them against the TTL settings.
     """
 
     election: float = 1.0

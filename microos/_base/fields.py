@@ -8,7 +8,7 @@
 
 A field's annotation defines its type and valid range, and its docstring provides the description.
 Loading, validation and documentation are all derived from these definitions, so they always stay in
-sync. The settings themselves are defined in `microos/settings.py`.
+sync. The settings themselves are defined in `microos/settings/`.
 """
 
 import ast

@@ -31,7 +31,8 @@ from microos.errors import MicroosError, RejectedError, SettingsError, Unavailab
 from microos.log._file import RotatingLogFile
 from microos.log._formats import NODE_LOGGER, ConsoleFormatter, EcsFormatter
 from microos.log._output import DAY, LogOutput, StandardStream, install, log_node_event, uninstall
-from microos.settings import _PRESETS, Settings
+from microos.settings import Settings
+from microos.settings._presets import PRESETS
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -248,7 +249,7 @@ def add_node_options(parser: argparse.ArgumentParser, *, port: str) -> None:
     add("--settings", metavar="FILE", help="TOML settings file (default: microos.toml, if any)")
     add(
         "--preset",
-        choices=tuple(_PRESETS),
+        choices=tuple(PRESETS),
         help="tune the defaults for one machine, one network or distant sites (default: local when "
         "bound to loopback, otherwise lan)",
     )

@@ -19,7 +19,8 @@ from microos._net.diagnostics import FOREIGN_INTERVAL, ForeignTraffic
 from microos._net.wire import Datagram
 from microos._security.keyring import format_key
 from microos.errors import SettingsError, UnauthorizedError
-from microos.settings import _FIELD_TYPES, Settings
+from microos.settings import Settings
+from microos.settings._settings import _FIELD_TYPES
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work
 from tests.proc.processes import CLUSTER, Processes, eventually, free_port, run_node

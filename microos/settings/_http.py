@@ -1,0 +1,34 @@
+"""Settings for the HTTP application."""
+
+import ipaddress
+from collections.abc import Iterator
+
+from microos._base.fields import Section
+
+
+class HttpSettings(Section, frozen=True, kw_only=True):
+    """How HTTP requests reach `microos-node --http`, `create_app` and your own login routes.
+
+    Example:
+        >>> settings = microos.Settings.lan(http={"trusted_proxies": ["10.0.1.0/24"]})
+        >>> settings.http.trusted_proxies
+        ('10.0.1.0/24',)
+    """
+
+    trusted_proxies: tuple[str, ...] = ("127.0.0.1", "::1")
+    """The IP addresses or CIDR networks of your reverse proxies and load balancers. Login limits
+    use the client address that these proxies append to `X-Forwarded-For`; that header and
+    `X-Forwarded-Proto` are ignored from anyone else. A Unix socket counts as 127.0.0.1.
+    """
+
+
+def validate_http(http: HttpSettings) -> Iterator[str]:
+    """Yield an error for each malformed proxy address."""
+    for proxy in http.trusted_proxies:
+        try:
+            ipaddress.ip_network(proxy)
+        except ValueError:
+            yield (
+                "http.trusted_proxies: expected an IP address or a network such as 10.0.1.0/24, "
+                f"got {proxy!r}"
+            )

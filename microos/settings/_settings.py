@@ -1,0 +1,618 @@
+"""`Settings`, which holds a node's identity and addresses, and a section for each feature."""
+
+import ipaddress
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+from msgspec.structs import asdict, force_setattr
+
+from microos._base import limits
+from microos._base.fields import (
+    SECRET,
+    FieldValidationError,
+    Section,
+    SourcedValue,
+    convert_field,
+    field_types,
+    flatten,
+    get_field,
+    is_section,
+    replace_fields,
+    split_by_section,
+    to_commented_toml,
+    unknown_field_error,
+)
+from microos._base.types import (
+    DEFAULT_NODE,
+    PortRange,
+    is_loopback_host,
+    is_remote_ip,
+    parse_address,
+    parse_port_range,
+)
+from microos.errors import SettingsError
+from microos.settings._auth import AuthSettings, OidcSettings, validate_oidc
+from microos.settings._config import ConfigSettings
+from microos.settings._event import EventSettings, validate_event
+from microos.settings._gossip import GossipSettings, validate_gossip
+from microos.settings._http import HttpSettings, validate_http
+from microos.settings._kv import KvSettings, validate_kv
+from microos.settings._monitor import MonitorSettings
+from microos.settings._presets import PRESETS
+from microos.settings._raft import RaftSettings, validate_raft
+from microos.settings._ring import RingSettings, validate_ring
+from microos.settings._rpc import RpcSettings
+from microos.settings._shutdown import ShutdownSettings
+from microos.settings._sources import VARIABLE_PREFIX, read_environment, read_file, variable_name
+from microos.settings._sync import SyncSettings, validate_sync
+from microos.settings._task import TaskSettings
+from microos.settings._trace import TraceSettings
+
+_DEFAULT_CLUSTER = "local"
+_SEEDS_MAX = 64
+
+_Secret = Annotated[str | None, SECRET]
+
+
+class Settings(Section, frozen=True, kw_only=True):
+    """The immutable settings of one node.
+
+    Use `load` to read settings from a file and the environment, or start from one of the presets
+    `local`, `lan` and `wan`. Every field is an optional keyword argument, and a section can be
+    given as a mapping.
+
+    Raises:
+        SettingsError: If any values are invalid. The error lists all of them.
+
+    Example:
+        >>> settings = microos.Settings.local(name="orders-1", ring={"participate": False})
+        >>> settings.name, settings.ring.participate
+        ('orders-1', False)
+    """
+
+    name: str = ""
+    """The node's human-readable name, which must be unique among live members. Defaults to the
+    first service (or `node` or `client`), the host name and the start of the node ID, as in
+    `orders-web1-3f2a9c1e`. Clients and additional workers append the last two parts to a configured
+    name, because all of an application's workers share the same settings.
+    """
+
+    bind: str = ":0"
+    """The IP address and port to listen on, for both TCP and UDP. Port 0 picks any free port. With
+    a range such as `10.0.0.5:7950-7959`, each process takes the first free port, so that several
+    workers can share the setting. Without an IP address, as in `:7946`, the node listens on the
+    local address that routes to its seeds, or on 127.0.0.1 if it has no seeds or no secret.
+    """
+
+    advertise: str = ""
+    """The IP address and port to advertise to other nodes. Set this if the node is reachable at a
+    different address than `bind`, for example behind NAT. A node that is bound to 0.0.0.0 or `[::]`
+    defaults to the local address that routes to its seeds. If the port is 0 or omitted, the bound
+    port is used. If `bind` has a port range, a range of the same length maps each port to the one
+    at the same offset.
+    """
+
+    seeds: tuple[str, ...] = ()
+    """The HOST:PORT addresses of the seed nodes, which are contacted to join the cluster. Use the
+    same list on every node. If the list is empty, the node bootstraps a new cluster.
+    """
+
+    bootstrap: Literal["seeds", "solo", "join", "tokens"] = "seeds"
+    """How a new cluster is bootstrapped if none exists: by a majority of the seeds (`seeds`) or by
+    this node alone (`solo`). With `join`, this node never bootstraps a cluster. With `tokens`, this
+    node bootstraps alone, and other machines join with a `join_token` instead of a secret.
+    """
+
+    bootstrap_expect: Annotated[int, Meta(ge=0, le=_SEEDS_MAX)] = 0
+    """The number of nodes that start a new cluster together. Set it, to the same value on all of
+    them, if a seed is a name that reaches several nodes, such as a Kubernetes headless service.
+    With 0, each seed must stand for one node. It has no effect once the cluster exists.
+    """
+
+    cluster: str = _DEFAULT_CLUSTER
+    """The cluster's label. Nodes with different labels ignore each other."""
+
+    secret: _Secret = None
+    """The cluster secret, which encrypts and authenticates all traffic. Generate a secret with
+    `microos keygen` and pass it in the MICROOS_SECRET environment variable. The secret is required
+    unless `bind` is a loopback address, and is never printed. Without it, a node admits only
+    processes of the user who started it. To rotate secrets, specify a comma-separated list: the
+    first is used for encryption, and all of them are accepted for decryption.
+    """
+
+    join_token: _Secret = None
+    """A join token from `microos cluster token`, which replaces the `seeds`, `cluster` and `secret`
+    settings. Restarting with the same `data_dir` doesn't consume the token again. The token is
+    never printed.
+    """
+
+    client: bool = False
+    """Whether this node runs in client mode. A client stores no keys, never votes and doesn't
+    replicate the Raft log, and it is removed from the member list as soon as it stops. Use client
+    mode for scripts, and for services that leave storage and voting to dedicated nodes. Clients
+    ignore `bootstrap`. A client with a `join_token` is untrusted, and keeps the
+    credential that its workers share in `data_dir`; other clients ignore `data_dir`.
+    """
+
+    data_dir: Path | None = None
+    """The directory for the node's identity, Raft log and snapshots. If unset, this state is kept
+    in memory and the node joins as a new member after each restart. An application's workers can
+    share the directory; together they form one member with one vote, which uses the configured
+    `name` and the first `bind` port.
+    """
+
+    leave_on_stop: bool = False
+    """Whether this node is decommissioned whenever it stops, as if by `microos leave`. Use it for
+    ephemeral machines. A node without a `data_dir` always behaves this way.
+    """
+
+    gossip: GossipSettings = GossipSettings()
+    """Membership and failure detection."""
+    raft: RaftSettings = RaftSettings()
+    """Consensus."""
+    config: ConfigSettings = ConfigSettings()
+    """Local configuration sources."""
+    sync: SyncSettings = SyncSettings()
+    """Distributed locks and sessions."""
+    event: EventSettings = EventSettings()
+    """Durable events."""
+    task: TaskSettings = TaskSettings()
+    """Background tasks."""
+    auth: AuthSettings = AuthSettings()
+    """Authentication."""
+    oidc: OidcSettings = OidcSettings()
+    """An external identity provider."""
+    http: HttpSettings = HttpSettings()
+    """The HTTP application."""
+    rpc: RpcSettings = RpcSettings()
+    """Remote procedure calls."""
+    shutdown: ShutdownSettings = ShutdownSettings()
+    """Graceful shutdown."""
+    ring: RingSettings = RingSettings()
+    """Key placement."""
+    kv: KvSettings = KvSettings()
+    """The key-value store."""
+    monitor: MonitorSettings = MonitorSettings()
+    """The thresholds for health findings."""
+    trace: TraceSettings = TraceSettings()
+    """Distributed tracing."""
+
+    def __post_init__(self) -> None:
+        plain, sections = split_by_section(_convert_all(flatten(asdict(self), "")))
+        for name, value in plain.items():
+            force_setattr(self, name, value)
+        for name, kind in _SECTIONS.items():
+            force_setattr(self, name, kind(**sections.get(name, {})))
+
+    @classmethod
+    def local(cls, **changes: Any) -> "Settings":
+        """Return the preset for nodes on a single machine, which has short timeouts.
+
+        Args:
+            changes: Fields to override, as for `replace`.
+        """
+        return cls(**PRESETS["local"]).replace(**changes)
+
+    @classmethod
+    def lan(cls, **changes: Any) -> "Settings":
+        """Return the preset for nodes on a local network, which is every field's default.
+
+        Args:
+            changes: Fields to override, as for `replace`.
+        """
+        return cls(**PRESETS["lan"]).replace(**changes)
+
+    @classmethod
+    def wan(cls, **changes: Any) -> "Settings":
+        """Return the preset for geographically distant nodes, which has long timeouts.
+
+        Args:
+            changes: Fields to override, as for `replace`.
+        """
+        return cls(**PRESETS["wan"]).replace(**changes)
+
+    @classmethod
+    def load(
+        cls,
+        path: Path | str | None = None,
+        environment: Mapping[str, str] | None = None,
+        *,
+        defaults: Mapping[str, Any] | None = None,
+        **arguments: Any,
+    ) -> "Settings":
+        """Return validated settings from a preset, a file, the environment and the arguments.
+
+        The sources are applied in that order, and later sources override earlier ones.
+
+        Args:
+            path: A TOML file. Defaults to `microos.toml` in the working directory, if it exists.
+            environment: Variables such as `MICROOS_BIND` or `MICROOS_RAFT__ELECTION_TIMEOUT_MAX`,
+                with lists separated by commas. Defaults to `os.environ`.
+            defaults: Your application's own defaults, which override only the preset.
+            arguments: Field values. A section can be a mapping or a settings object. `preset` is
+                `local`, `lan` or `wan`; it defaults to `local` for a node on the loopback
+                interface and to `lan` otherwise.
+
+        Raises:
+            SettingsError: If any settings are invalid. The error lists the problems found in all
+                sources.
+
+        Example:
+            >>> settings = microos.Settings.load(environment={"MICROOS_RPC__TIMEOUT": "2"})
+            >>> settings.rpc.timeout
+            2.0
+        """
+        variables = os.environ if environment is None else environment
+        errors: list[str] = []
+        given = {
+            **flatten(defaults or {}, "default"),
+            **read_file(path, errors),
+            **read_environment(variables, _FIELD_TYPES),
+            **flatten(arguments, "argument"),
+        }
+        settings = _apply_to_preset(given, errors)
+        errors += settings._validation_errors()
+        if errors:
+            raise SettingsError(errors)
+        return settings
+
+    def replace(self, **changes: Any) -> "Settings":
+        """Return a copy of these settings with some fields changed.
+
+        Args:
+            changes: The new field values. If you pass a mapping for a section, the fields that it
+                omits are left unchanged.
+
+        Raises:
+            SettingsError: If any values are invalid. The error lists all of them.
+        """
+        settings: Settings = replace_fields(self, _convert_all(flatten(changes, "")))
+        return settings
+
+    def _for_client(self, member: str) -> "Settings":
+        """Adapt these settings to client mode, joining `member` if no seeds are set."""
+        seeds = self._with_token().seeds
+        if not seeds:
+            seeds = tuple((member or DEFAULT_NODE).split(","))
+            try:
+                for seed in seeds:
+                    parse_address(seed)
+            except ValueError as error:
+                raise SettingsError([f"MICROOS_NODE: {error}"]) from error
+        return self.replace(
+            client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
+        )
+
+    def _port_ranges(self) -> tuple[PortRange, PortRange]:
+        """Return `bind` and `advertise`. If only one of them has ports, both use these ports."""
+        bind, advertise = parse_port_range(self.bind), parse_port_range(self.advertise)
+        return _or_ports_of(bind, advertise), _or_ports_of(advertise, bind)
+
+    def _peer_hosts(self) -> list[str]:
+        """Return the hosts of the seeds and of the join token, skipping malformed addresses."""
+        seeds, hosts = self.seeds, []
+        with suppress(ValueError):
+            seeds = self._with_token().seeds
+        for seed in seeds:
+            with suppress(ValueError):
+                hosts.append(parse_address(seed).host)
+        return hosts
+
+    def _join_errors(self, seed: str) -> list[str]:
+        """Return what these settings lack for joining a seed on another machine."""
+        return list(_validate_exposure(self, f"joining the non-loopback seed {seed}", "seeds"))
+
+    @property
+    def _is_networked(self) -> bool:
+        """Whether this node expects to listen on another interface than loopback."""
+        try:
+            bind, advertise = self._port_ranges()
+        except ValueError:
+            return False
+        if bind.host:
+            return not is_loopback_host(bind.host)
+        if advertise.host and is_loopback_host(advertise.host):
+            return False
+        return not any(_validate_exposure(self, "")) and (
+            bool(advertise.host) or not all(map(is_loopback_host, self._peer_hosts()))
+        )
+
+    def _with_lan_preset(self) -> "Settings":
+        """Replace the `local` preset with `lan` in each section that hasn't been customized."""
+        lan = Settings.lan()
+        changes = {
+            f"{section}.{name}": get_field(lan, f"{section}.{name}")
+            for section, preset in PRESETS["local"].items()
+            if preset.items() <= asdict(getattr(self, section)).items()
+            for name in preset
+        }
+        settings: Settings = replace_fields(self, changes)
+        return settings
+
+    def _without_first_port(self) -> "Settings":
+        """Return these settings with the rest of their ports, or with any port if none is left."""
+        bind, advertise = (
+            PortRange(each.host, *((each.first + 1, each.last) if each.first < each.last else ()))
+            for each in self._port_ranges()
+        )
+        return self.replace(bind=str(bind), advertise=self.advertise and str(advertise))
+
+    @property
+    def _uses_tokens(self) -> bool:
+        """Whether machines join the cluster with tokens instead of a shared secret."""
+        return self.join_token is not None or self.bootstrap == "tokens"
+
+    def _with_token(self) -> "Settings":
+        """Return these settings with the cluster label and seed address from the join token."""
+        if self.join_token is None:
+            return self
+        token = _parse_token(self.join_token)
+        seeds = tuple(dict.fromkeys((token.address, *self.seeds)))
+        return self.replace(cluster=token.label, seeds=seeds, bootstrap="join")
+
+    def validate(self) -> None:
+        """Check the addresses, the secrets and the constraints between fields.
+
+        Raises:
+            SettingsError: If any checks fail. The error lists all of the failures.
+        """
+        errors = self._validation_errors()
+        if errors:
+            raise SettingsError(errors)
+
+    def _validation_errors(self) -> list[str]:
+        return [
+            *_validate_node(self),
+            *validate_event(self.event),
+            *validate_oidc(self.oidc, self.auth.issuer),
+            *validate_http(self.http),
+            *validate_gossip(self.gossip),
+            *validate_raft(self.raft),
+            *validate_sync(self.sync, self.raft.election_timeout_max),
+            *validate_ring(self.ring),
+            *validate_kv(self.kv),
+        ]
+
+    def explain(self) -> str:
+        """Return these settings as TOML, with each field's documentation in a comment.
+
+        Secrets are omitted. Otherwise, loading the returned TOML reproduces these settings exactly.
+        """
+        return _TOML_HEADER + to_commented_toml(self)
+
+
+def _or_ports_of(own: PortRange, other: PortRange) -> PortRange:
+    return own if own.first else PortRange(own.host, other.first, other.last)
+
+
+_FIELD_TYPES = field_types(Settings)
+"""The type of every field, keyed by its dotted name."""
+
+_REMOVED = (
+    *("raft.pre_vote", "raft.check_quorum", "raft.append_bytes_max", "raft.inflight_bytes_max"),
+    *("raft.late_ratio", "raft.stall_after_ratio", "raft.clock_drift_max", "gossip.stall_ratio"),
+    *("gossip.suspicion_ceiling_factor", "gossip.confirmations_wanted", "gossip.awareness_max"),
+    "gossip.dial_timeout_min",
+)
+"""Settings that have been removed. These names aren't typos, so the error message shouldn't suggest
+a similar setting.
+"""
+
+
+_SECTIONS: dict[str, Any] = {
+    name: kind for name, kind in Settings.__annotations__.items() if is_section(kind)
+}
+
+_TOML_HEADER = """\
+# Settings of one microos node. Every line is optional; `preset` (local, lan or wan) sets the
+# defaults. The environment variables MICROOS_<FIELD> and MICROOS_<SECTION>__<FIELD> override
+# this file. Arguments override both.
+"""
+
+
+def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Settings:
+    """Apply the valid values to the preset, and append an error for each invalid one."""
+    changes = _convert_valid({name: given[name] for name in given if name != "preset"}, errors)
+    preset = given.get("preset")
+    if preset is None:
+        local: Settings = replace_fields(Settings(**PRESETS["local"]), changes)
+        if not local._is_networked:
+            return local
+        chosen = "lan"
+    else:
+        chosen = preset.value
+        if not isinstance(chosen, str) or chosen not in PRESETS:
+            known = ", ".join(PRESETS)
+            errors.append(f"preset{preset.where}: expected one of {known}, got {chosen!r}")
+            chosen = "lan"
+    settings: Settings = replace_fields(Settings(**PRESETS[chosen]), changes)
+    return settings
+
+
+def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict[str, Any]:
+    """Convert the valid values, and append an error for each invalid one."""
+    values: dict[str, Any] = {}
+    for name, item in given.items():
+        if name in _FIELD_TYPES:
+            try:
+                values[name] = convert_field(name, _FIELD_TYPES[name], item)
+            except FieldValidationError as error:
+                errors.append(str(error))
+        elif name in _SECTIONS and item.value == {}:
+            pass
+        elif name in _SECTIONS:
+            errors.append(f"{name}{item.where}: expected a section [{name}], got {item.value!r}")
+        elif name in ("host", "port"):
+            errors.append(f"{name}{item.where}: no such setting; set `bind` to HOST:PORT or :PORT")
+        elif name in _REMOVED:
+            errors.append(f"{name}{item.where}: no longer configurable; remove it")
+        else:
+            known = [other for other in (*_FIELD_TYPES, "preset") if other != name]
+            spelled = variable_name if item.source.startswith(VARIABLE_PREFIX) else str
+            errors.append(str(unknown_field_error(name, item, known, spelled)))
+    return values
+
+
+def _convert_all(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
+    """Convert all values, raising a `SettingsError` that lists any invalid ones."""
+    errors: list[str] = []
+    values = _convert_valid(given, errors)
+    if errors:
+        raise SettingsError(errors)
+    return values
+
+
+# Validation.
+
+
+def _validate_node(settings: Settings) -> Iterator[str]:
+    for name, limit, least in (
+        ("name", limits.NAME_LENGTH, 0),
+        ("cluster", limits.LABEL_LENGTH, 1),
+        ("ring.zone", limits.NAME_LENGTH, 0),
+    ):
+        text: str = get_field(settings, name)
+        size = len(text.encode("utf-8", "surrogatepass"))
+        if not (least <= size <= limit and text.isprintable() and text == text.strip()):
+            yield (
+                f"{name}: expected {least}..{limit} bytes of printable characters without leading "
+                f"or trailing spaces, got {text!r}"
+            )
+    yield from _validate_bind(settings)
+    for seed in settings.seeds:
+        try:
+            if parse_address(seed).port == 0:
+                yield f"seeds: expected an address with a nonzero port, got {seed!r}"
+        except ValueError as error:
+            yield f"seeds: {error}"
+    if settings.secret is not None:
+        yield from _validate_secret(settings.secret)
+    for seed, count in Counter(settings.seeds).items():
+        if count > 1:
+            yield f"seeds: duplicate address {seed!r} (listed {count} times)"
+    if len(settings.seeds) > _SEEDS_MAX:
+        yield f"seeds: expected at most {_SEEDS_MAX} addresses, got {len(settings.seeds)}"
+    if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
+        yield "bootstrap: `join` requires at least one seed address; set seeds"
+    is_alone = settings.bootstrap in ("solo", "tokens") or not (
+        settings.seeds or settings.join_token
+    )
+    if settings.bootstrap_expect > 1 and is_alone and not settings.client:
+        yield (
+            "bootstrap_expect: this node would bootstrap a cluster alone; set seeds and "
+            "bootstrap=seeds, or remove bootstrap_expect"
+        )
+    if settings.raft.observer and (settings.data_dir or not settings.seeds):
+        yield (
+            "raft.observer: an observer requires at least one seed address; set seeds and remove "
+            "data_dir"
+        )
+    if settings.bootstrap == "tokens" and settings.seeds:
+        yield (
+            "bootstrap: `tokens` creates a new cluster and cannot be combined with seeds; remove "
+            "the seeds"
+        )
+    if settings.join_token is not None:
+        if settings.secret is not None:
+            yield "secret: the join token already provides the cluster secret; remove this setting"
+        yield from _validate_token(settings.join_token)
+
+
+def _validate_bind(settings: Settings) -> Iterator[str]:
+    try:
+        bind = parse_port_range(settings.bind)
+    except ValueError as error:
+        yield f"bind: {error}"
+        return
+    if bind.host == settings.bind.strip("[]"):  # The port is missing.
+        yield (
+            f"bind: expected HOST:PORT, got {settings.bind!r}; use the form :7946, :7950-7959 or "
+            "10.0.0.5:7946"
+        )
+        return
+    host, port = bind.host, bind.first
+    try:
+        is_wildcard = bool(host) and ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        advice = (
+            f"use 127.0.0.1:{port}"
+            if host == "localhost"
+            else f"use this machine's address, or 127.0.0.1:{port} for local connections only"
+        )
+        yield f"bind: expected an IP address, got the hostname {host!r}; {advice}"
+        return
+    if settings.advertise:
+        yield from _validate_advertise(settings.advertise, bind)
+    elif is_wildcard and not (settings.seeds or settings.join_token or settings.client):
+        yield (
+            f"bind: other nodes cannot connect to {host}, and there are no seeds to choose an "
+            f"interface by; set advertise to a routable address of this machine, such as "
+            f"10.0.0.5:{port}"
+        )
+    if is_remote_ip(host):
+        yield from _validate_exposure(settings, f"listening on the non-loopback address {host}")
+    elif not host and (seed := next(filter(is_remote_ip, settings._peer_hosts()), None)):
+        yield from settings._join_errors(seed)
+
+
+def _validate_exposure(settings: Settings, action: str, name: str = "bind") -> Iterator[str]:
+    # Other machines could intercept or forge unencrypted traffic, and unrelated nodes that use the
+    # default cluster label could join by accident.
+    if settings.secret is None and not settings._uses_tokens:
+        alternative = ", or bind to 127.0.0.1" if name == "bind" else ""
+        yield (
+            f"{name}: {action} requires a cluster secret; generate one with `microos keygen` and "
+            f"set MICROOS_SECRET on every node{alternative}"
+        )
+    if settings.cluster == _DEFAULT_CLUSTER and settings.join_token is None:
+        yield (
+            f"cluster: {action} requires a cluster label other than the default "
+            f"{_DEFAULT_CLUSTER!r}; set `cluster` to a unique name"
+        )
+
+
+def _validate_advertise(text: str, bind: PortRange) -> Iterator[str]:
+    try:
+        advertise = parse_port_range(text)
+        is_usable = not ipaddress.ip_address(advertise.host).is_unspecified
+    except ValueError:
+        is_usable = False
+    if not is_usable:
+        yield (
+            f"advertise: expected an IP address reachable from other nodes, got {text!r}; use the "
+            "form 10.0.0.5, 10.0.0.5:7946 or 10.0.0.5:7950-7959"
+        )
+    elif advertise.first and bind.first and len(advertise.ports) != len(bind.ports):
+        yield (
+            f"advertise: expected as many ports as in bind ({len(bind.ports)}), got {text!r}; "
+            "use a range of the same length, or omit the port to advertise the one that is bound"
+        )
+
+
+def _validate_secret(secret: str) -> Iterator[str]:
+    # Import lazily, because this module is only needed when a cluster secret is configured.
+    from microos._security.keyring import parse_keys
+
+    try:
+        parse_keys(secret)
+    except ValueError as error:
+        yield f"secret: {error}"
+
+
+def _validate_token(text: str) -> Iterator[str]:
+    try:
+        _parse_token(text)
+    except ValueError as error:
+        yield f"join_token: {error}"
+
+
+def _parse_token(text: str) -> Any:
+    """Parse a `JoinToken`, raising `ValueError` if it is malformed."""
+    from microos._security.join_token import parse_token  # Imported lazily.
+
+    return parse_token(text)
