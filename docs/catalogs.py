@@ -15,7 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 from microos import errors
-from microos._base.fields import describe_type, field_docstrings, field_types, get_field
+from microos._base.fields import describe_type, field_docstrings, get_field, setting_types
 from microos._telemetry import process_metrics
 from microos.http._responses import STATUSES, classify
 from microos.metrics import MetricFamily
@@ -102,7 +102,7 @@ def setting_entries() -> Iterator[str]:
     presets = {"lan": Settings.lan(), "local": Settings.local(), "wan": Settings.wan()}
     section, docstrings = "", dict(field_docstrings(Settings))
     yield "## General settings"
-    for name, kind in field_types(Settings).items():
+    for name, kind in setting_types(Settings).items():
         parent, _, field = name.rpartition(".")
         if parent != section:
             section, owner = parent, type(get_field(presets["lan"], parent))

@@ -51,7 +51,8 @@ environment. The output is a valid `microos.toml`.
 ## Presets
 
 Choose a preset with `preset` in the file, or with `MICROOS_PRESET`. The defaults on this page are
-those of `lan`, followed by those of the other presets where they differ.
+those of `lan`, followed by those of the other presets where they differ. A preset also tunes
+the protocols' internals, such as gossip timing and snapshot thresholds, which have no settings.
 
 {entries}
 """

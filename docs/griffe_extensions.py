@@ -28,3 +28,12 @@ class InternalConstructors(griffe.Extension):
             docstrings = [each.docstring.value for each in (cls, constructor) if each.docstring]
             if "Args:" not in "".join(docstrings):
                 cls.del_member("__init__")
+
+
+class PresetOnlyFields(griffe.Extension):
+    """Hides the fields of the settings classes that applications can't set."""
+
+    def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
+        for name, member in list(cls.members.items()):
+            if isinstance(member, griffe.Attribute) and "PresetOnly[" in str(member.annotation):
+                cls.del_member(name)

@@ -61,7 +61,12 @@ def members(kind: type) -> dict[str, bool]:
 
 def _definitions(definition: ast.ClassDef) -> Iterator[tuple[str, bool]]:
     """Yield the methods, class attributes and instance attributes of a class."""
-    yield from assignments(definition.body)
+    preset_only = {
+        ast.unparse(field.target)
+        for field in definition.body
+        if isinstance(field, ast.AnnAssign) and "PresetOnly[" in ast.unparse(field.annotation)
+    }
+    yield from (each for each in assignments(definition.body) if each[0] not in preset_only)
     for method in definition.body:
         if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef):
             yield method.name, ast.get_docstring(method) is not None

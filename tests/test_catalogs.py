@@ -10,7 +10,7 @@ import click
 import pytest
 
 from microos import errors
-from microos._base.fields import field_types
+from microos._base.fields import setting_types
 from microos._cli.commands import cli
 from microos.settings import Settings
 
@@ -35,7 +35,7 @@ def commands(name: str, command: click.Command) -> Iterator[str]:
 
 
 NAMES = {
-    "settings.md": [*field_types(Settings)],
+    "settings.md": [*setting_types(Settings)],
     "cli.md": ["microos-node", "microos-node recover", *commands("microos", cli)],
     "reference/error-catalog.md": [name for name in errors.__all__ if name.endswith("Error")],
 }

@@ -25,6 +25,7 @@ import pytest
 
 import microos
 import microos.aio
+from microos.settings._presets import PRESETS
 from tests.proc.processes import TIMEOUT
 from tests.public_api import classes, exports, is_ours, members
 
@@ -144,7 +145,7 @@ def test_example_runs(docstring: str, tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setitem(sys.modules, "example", module)
     monkeypatch.setattr("builtins._", None, raising=False)  # The display hook assigns it.
     monkeypatch.setenv("MICROOS_BIND", "127.0.0.1:0")
-    monkeypatch.setenv("MICROOS_RING__BATCH_WINDOW", "0.01")
+    monkeypatch.setitem(PRESETS["local"]["ring"], "batch_window", 0.01)
     monkeypatch.chdir(tmp_path)
 
     async def run() -> None:

@@ -24,7 +24,7 @@ from microos.settings import (
     Settings,
     SyncSettings,
 )
-from microos.settings._settings import _FIELD_TYPES
+from microos.settings._settings import _FIELD_TYPES, _SETTING_TYPES, tune
 
 KEY = format_key(bytes(range(32)))
 TEXT = st.text("""aZ9"'\\#=[é→💡""", max_size=8)
@@ -152,7 +152,7 @@ def test_environment_supports_every_kind_of_setting() -> None:
             "MICROOS_SEEDS": "127.0.0.1:1, [::1]:2",
             "MICROOS_DATA_DIR": "/data",
             "MICROOS_BOOTSTRAP": "solo",
-            "MICROOS_RAFT__EVIDENCE": "false",
+            "MICROOS_EVENT__PLATFORM": "false",
             "MICROOS_SYNC__WAIT": "inf",
             "MICROOS_NODE": "not a setting",
             "MICROOS_TOKEN": "not a setting",
@@ -162,7 +162,7 @@ def test_environment_supports_every_kind_of_setting() -> None:
 
     assert chosen.seeds == ("127.0.0.1:1", "[::1]:2")
     assert (chosen.data_dir, chosen.bootstrap) == (Path("/data"), "solo")
-    assert (chosen.raft.evidence, chosen.sync.wait) == (False, float("inf"))
+    assert (chosen.event.platform, chosen.sync.wait) == (False, float("inf"))
 
 
 def test_a_mistyped_variable_suggests_a_variable() -> None:
@@ -203,22 +203,31 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"raft": {"heartbeat_interval": 0.2}}, "raft.heartbeat_interval: expected at most"),
         ({"raft": {"dead_after": 1.0}}, "raft.dead_after: expected at least 10 times"),
         ({"raft": {"voters": 2}}, "raft.voters: expected 0, 1, 3 or 5, got 2"),
-        ({"ring": {"batch_window": 3.0}}, "ring.batch_window: expected at most"),
+        ({"ring": RingSettings(batch_window=3.0)}, "ring.batch_window: expected at most"),
         ({"ring": {"weight": 17}}, "ring.weight (argument): expected an integer >= 1 and <= 16"),
         ({"ring": {"zone": "z" * 129}}, "ring.zone: expected 0..128 bytes"),
         ({"ring": {"zone": "eu/"}}, "ring.zone: expected ZONE or REGION/ZONE, such as 'eu/a'"),
         ({"trace": {"sample": 1.5}}, "trace.sample (argument): expected a num"),
         ({"sync": {"ttl": 0.1}}, "sync.ttl: expected at least twice"),
-        ({"sync": {"command_ttl": 0.1}}, "sync.command_ttl: expected at least twice"),
+        (
+            {"raft": {"election_timeout_max": 31.0, "dead_after": 310.0}, "sync": {"ttl": 62.0}},
+            "raft.election_timeout_max: expected at most 30 s",
+        ),
         (
             {"raft": {"election_timeout_max": 0.08, "heartbeat_interval": 0.01}},
             "raft.election_timeout_max: expected at least 0.1 s, so that a lock",
         ),
-        ({"gossip": {"exchange_timeout": 0.1}}, "gossip.exchange_timeout: expected at least"),
+        (
+            {"gossip": {"probe_interval": 3.0, "probe_timeout_max": 2.0}},
+            "gossip.probe_timeout_max: expected at most 1 s with this preset",
+        ),
         ({"sync": {"wait": float("nan")}}, "sync.wait (argument): expected a number >= 0"),
         ({"gossip": {"probe_timeout_max": 0.5}}, "gossip.probe_timeout_max: expected below"),
-        ({"gossip": {"probe_timeout_min": 0.3}}, "gossip.probe_timeout_min: expected at most"),
-        ({"gossip": {"eager_delay": 1.0}}, "gossip.eager_delay: expected at most"),
+        (
+            {"gossip": {"probe_timeout_max": 0.005}},
+            "gossip.probe_timeout_max: expected at least 0.01 s",
+        ),
+        ({"gossip": GossipSettings(eager_delay=1.0)}, "gossip.eager_delay: expected at most"),
         (
             {"gossip": {"datagram_size": 500}},
             "gossip.datagram_size (argument): expected an integer",
@@ -362,9 +371,9 @@ def test_every_way_to_create_settings_reports_the_same_errors(
 
 
 def test_section_given_as_a_mapping_keeps_the_other_fields() -> None:
-    chosen = Settings.local(raft={"voters": 3}).replace(raft={"evidence": False})
+    chosen = Settings.local(raft={"voters": 3}).replace(raft={"learners": 2})
 
-    expected = replace(Settings.local().raft, voters=3, evidence=False)
+    expected = replace(Settings.local().raft, voters=3, learners=2)
     assert chosen.raft == expected
 
 
@@ -394,8 +403,8 @@ def test_section_can_be_given_as_an_object() -> None:
     seeds=st.lists(st.integers(1, 65535), unique=True, max_size=3),
     ttl=st.floats(12.0, 1e9),
     wait=st.floats(0.0),
-    evidence=st.booleans(),
-    window=st.integers(1, 10**9),
+    platform=st.booleans(),
+    learners=st.integers(1, 10**9),
 )
 @settings(max_examples=10, deadline=None)
 def test_output_of_explain_can_be_loaded(
@@ -405,8 +414,8 @@ def test_output_of_explain_can_be_loaded(
     seeds: list[int],
     ttl: float,
     wait: float,
-    evidence: bool,
-    window: int,
+    platform: bool,
+    learners: int,
 ) -> None:
     preset = Settings.wan()
     chosen = preset.replace(
@@ -414,7 +423,8 @@ def test_output_of_explain_can_be_loaded(
         data_dir=directory,
         seeds=tuple(f"[::1]:{port}" for port in seeds),
         sync=SyncSettings(ttl=ttl, wait=wait),
-        raft=replace(preset.raft, evidence=evidence, inflight_max=window),
+        raft=replace(preset.raft, learners=learners),
+        event={"platform": platform},
     )
     file = tmp_path_factory.getbasetemp() / "explained.toml"
     file.write_text(chosen.explain(), encoding="utf-8")
@@ -422,10 +432,35 @@ def test_output_of_explain_can_be_loaded(
     assert Settings.load(file, {}) == chosen
 
 
+@pytest.mark.parametrize("preset", [Settings.local(), Settings.lan(), Settings.wan()])
+def test_explain_names_the_preset_instead_of_its_values(preset: Settings, tmp_path: Path) -> None:
+    text = preset.explain()
+
+    assert "suspicion_factor" not in text
+    assert load(text, tmp_path) == preset
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_preset_only_field_is_not_a_setting(way: str) -> None:
+    with pytest.raises(SettingsError, match=r"raft\.inflight_max.*: no such setting; remove it$"):
+        WAYS[way](raft={"inflight_max": 1})
+
+
+def test_a_preset_only_field_has_no_variable() -> None:
+    with pytest.raises(SettingsError, match=r"INFLIGHT_MAX\): no such setting; remove it$"):
+        Settings.load(None, {"MICROOS_RAFT__INFLIGHT_MAX": "1"})
+
+
+def test_tuned_values_survive_later_changes() -> None:
+    chosen = tune(Settings.wan(), raft={"inflight_max": 1}).replace(raft={"voters": 3})
+
+    assert chosen.raft == replace(Settings.wan().raft, inflight_max=1, voters=3)
+
+
 def test_explain_describes_every_field() -> None:
     text = Settings().explain()
 
-    for name, kind in _FIELD_TYPES.items():
+    for name, kind in _SETTING_TYPES.items():
         field = name.rpartition(".")[2]
         words = describe_type(kind)
         assert f"\n# {words[0].upper()}{words[1:]}.\n{field} = " in text or (

@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -31,6 +31,12 @@ URL = msgspec.Meta(extra={"url": True})
 
 DURATION = msgspec.Meta(extra={"duration": True})
 """Marks a field in seconds, which also accepts a string with a unit, such as `500ms`."""
+
+_T = TypeVar("_T")
+_PRESET_ONLY = msgspec.Meta(extra={"preset_only": True})
+
+PresetOnly = Annotated[_T, _PRESET_ONLY]
+"""Marks a field that isn't a setting: the preset decides its value, and users can't set it."""
 
 TABLES = ("kv.backends",)
 """The fields that hold `KEY=VALUE` items, and that can also be given as a mapping."""
@@ -47,6 +53,8 @@ class SourcedValue(msgspec.Struct, frozen=True):
     """The file or environment variable, for error messages. Empty if the value was set in code."""
     strict: bool = True
     """If false, the value is a string that may be coerced to a number or a boolean."""
+    is_from_section: bool = False
+    """Whether the value was read from a `Section` object, rather than given by name."""
 
     @property
     def where(self) -> str:
@@ -88,6 +96,15 @@ def field_types(of: type) -> dict[str, Any]:
     return found
 
 
+def setting_types(of: type) -> dict[str, Any]:
+    """Return the part of `field_types` that users can set."""
+    return {name: kind for name, kind in field_types(of).items() if not is_preset_only(kind)}
+
+
+def is_preset_only(kind: Any) -> bool:
+    return _PRESET_ONLY in get_args(kind)
+
+
 def get_field(value: Any, name: str) -> Any:
     """Look up a field by its dotted name."""
     for part in name.split("."):
@@ -104,14 +121,21 @@ def flatten(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[st
     for key, value in values.items():
         name = f"{prefix}{key}"
         if isinstance(value, Section):
-            value = msgspec.structs.asdict(value)
-        if name in TABLES and isinstance(value, Mapping):
-            value = tuple(f"{key}={item}" for key, item in value.items())
-        if isinstance(value, Mapping) and value:
+            for field, item in msgspec.structs.asdict(value).items():
+                path = f"{name}.{field}"
+                given[path] = SourcedValue(_as_items(path, item), source, is_from_section=True)
+        elif name not in TABLES and isinstance(value, Mapping) and value:
             given.update(flatten(value, source, f"{name}."))
         else:
-            given[name] = SourcedValue(value, source)
+            given[name] = SourcedValue(_as_items(name, value), source)
     return given
+
+
+def _as_items(name: str, value: Any) -> Any:
+    """Convert a table that was given as a mapping to `KEY=VALUE` items."""
+    if name in TABLES and isinstance(value, Mapping):
+        return tuple(f"{key}={item}" for key, item in value.items())
+    return value
 
 
 def split_by_section(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
@@ -232,12 +256,12 @@ def _as_path(kind: type, value: Any) -> Any:
 def to_commented_toml(value: Any) -> str:
     """Format a section as TOML, with each field's documentation in a comment above it.
 
-    Secret fields and fields set to `None` are commented out.
+    Secret fields and fields set to `None` are commented out, and preset-only fields are omitted.
     """
     about = _collect_descriptions(type(value))
     lines: list[str] = []
     section = ""
-    for name, kind in field_types(type(value)).items():
+    for name, kind in setting_types(type(value)).items():
         top, _, field = name.rpartition(".")
         if top != section:
             section = top

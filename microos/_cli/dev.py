@@ -46,6 +46,7 @@ from microos.errors import MicroosError, SettingsError, UnavailableError
 from microos.log._formats import NODE_LOGGER
 from microos.log._output import setup
 from microos.settings import Settings
+from microos.settings._settings import tune
 
 PROGRAM = "microos dev"
 HOST = "127.0.0.1"
@@ -318,9 +319,13 @@ class _DevSupervisor(Supervisor):
             seeds=(),
             bootstrap="solo",
             data_dir=DEV_ADDRESS_FILE.parent / "data",
-            gossip={"leave_timeout": 0.05},  # It stops last, so there is nobody to tell.
             raft={"observer": False, "voters": 1},
-            ring={"participate": True, "batch_window": 0.01, "batch_window_max": 0.01},
+            ring={"participate": True},
+        )
+        settings = tune(
+            settings,
+            gossip={"leave_timeout": 0.05},  # It stops last, so there is nobody to tell.
+            ring={"batch_window": 0.01, "batch_window_max": 0.01},
         )
         process = ServiceProcess((), settings, _start_logging, http=self._console, may_share=False)
         self._cluster = Worker("cluster", partial(_serve_cluster, process))

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from microos._base.fields import SECRET, Section
+from microos._base.fields import SECRET, PresetOnly, Section
 from microos.settings._types import Seconds, Url
 
 _Assignment = Annotated[str, Meta(pattern=r"^[^.=]+(\.[^.=]+)*=")]
@@ -28,10 +28,10 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
 
     url: Url = ""
     """The URL of a remote JSON or TOML config file. The remote file has the same structure as the
-    local `files` and takes precedence over them.
+    local `files` and takes precedence over them. It is polled every 30 seconds.
     """
 
-    url_interval: Seconds = 30.0
+    url_interval: PresetOnly[Seconds] = 30.0
     """Seconds between polls of `url`."""
 
     values: _Assignments = None

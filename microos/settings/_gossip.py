@@ -5,7 +5,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from microos._base.fields import Section
+from microos._base.fields import PresetOnly, Section
 from microos.settings._types import Count, Delay, Factor, Number, Seconds
 
 # The upper bound fits within the MTU of common network paths. The lower bound leaves room for a
@@ -23,11 +23,11 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """
 
     probe_interval: Seconds = 1.0
-    """Seconds between probes, referred to as T in other settings. Lower values detect failures
-    sooner but generate more traffic.
+    """Seconds between probes (T in SWIM). Lower values detect failures sooner but generate more
+    traffic.
     """
 
-    probe_timeout_min: Seconds = 0.02
+    probe_timeout_min: PresetOnly[Seconds] = 0.02
     """The minimum probe timeout in seconds. While this node's event loop is lagging,
     `probe_timeout_max` is used instead.
     """
@@ -37,43 +37,43 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     `probe_interval`.
     """
 
-    indirect_probes: Count = 3
+    indirect_probes: PresetOnly[Count] = 3
     """The number of members asked to probe a node indirectly after a missed ack (k in SWIM)."""
 
-    verifiers: Count = 6
+    verifiers: PresetOnly[Count] = 6
     """The number of members that immediately probe a newly suspected member. The suspected member's
     nearest predecessors are selected as verifiers.
     """
 
-    suspicion_factor: Factor = 4.0
+    suspicion_factor: PresetOnly[Factor] = 4.0
     """The suspicion timeout multiplier (`SuspicionMult` in memberlist). The minimum suspicion
     timeout for n members is `suspicion_factor` × max(1, log10 n) × T.
     """
 
-    refused_wait: Seconds = 0.2
+    refused_wait: PresetOnly[Seconds] = 0.2
     """The shortened suspicion timeout in seconds, which applies once other members have confirmed
     that a suspected member is refusing connections. The member is declared dead unless it refutes
     the suspicion within this time of the first refused connection.
     """
 
-    retransmit_factor: Number = 3
+    retransmit_factor: PresetOnly[Number] = 3
     """The retransmit multiplier. In a cluster of n members, each node transmits an update
     `retransmit_factor` × ceil(log2(n + 1)) times.
     """
 
-    eager_delay: Delay = 0.002
+    eager_delay: PresetOnly[Delay] = 0.002
     """Seconds to delay a new gossip update so that it can be batched with other updates."""
 
-    gossip_interval: Seconds = 0.2
+    gossip_interval: PresetOnly[Seconds] = 0.2
     """Seconds between retransmissions of a gossip update."""
 
-    gossip_fanout: Number = 3
+    gossip_fanout: PresetOnly[Number] = 3
     """The number of members that receive each gossip transmission."""
 
-    full_sync_interval: Seconds = 300.0
+    full_sync_interval: PresetOnly[Seconds] = 300.0
     """Seconds between full membership exchanges (anti-entropy), which repair lost updates."""
 
-    exchange_timeout: Seconds = 5.0
+    exchange_timeout: PresetOnly[Seconds] = 5.0
     """Seconds to wait for a response over TCP, such as a member table. Must be at least
     `probe_timeout_max`.
     """
@@ -84,7 +84,7 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     reconnect_timeout: Seconds = 86_400.0
     """The retention period in seconds for dead and departed members in the member table."""
 
-    leave_timeout: Delay = 1.0
+    leave_timeout: PresetOnly[Delay] = 1.0
     """Seconds that a leaving node waits for other members to detect its departure."""
 
     datagram_size: _DatagramSize = 1200
@@ -100,8 +100,8 @@ def validate_gossip(gossip: GossipSettings) -> Iterator[str]:
         )
     if gossip.probe_timeout_min > gossip.probe_timeout_max:
         yield (
-            "gossip.probe_timeout_min: expected at most gossip.probe_timeout_max = "
-            f"{gossip.probe_timeout_max:g} s, got {gossip.probe_timeout_min}"
+            f"gossip.probe_timeout_max: expected at least {gossip.probe_timeout_min:g} s with this "
+            f"preset, got {gossip.probe_timeout_max}"
         )
     if gossip.eager_delay > gossip.gossip_interval:
         yield (
@@ -110,6 +110,6 @@ def validate_gossip(gossip: GossipSettings) -> Iterator[str]:
         )
     if gossip.exchange_timeout < gossip.probe_timeout_max:
         yield (
-            "gossip.exchange_timeout: expected at least gossip.probe_timeout_max = "
-            f"{gossip.probe_timeout_max:g} s, got {gossip.exchange_timeout}"
+            f"gossip.probe_timeout_max: expected at most {gossip.exchange_timeout:g} s with this "
+            f"preset, got {gossip.probe_timeout_max}"
         )

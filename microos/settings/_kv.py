@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.fields import SECRET, Section
+from microos._base.fields import SECRET, PresetOnly, Section
 from microos.settings._types import Seconds
 
 _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]
@@ -73,12 +73,12 @@ class KvSettings(Section, frozen=True, kw_only=True):
     only in tests, as `microos.testing` does.
     """
 
-    compare_interval: Seconds = 5.0
+    compare_interval: PresetOnly[Seconds] = 5.0
     """Seconds between anti-entropy rounds, in which this node compares its keys with another
     replica's. Lower values speed up the repair of keys that are never read. Each round sends 8 KiB.
     """
 
-    transfer_rate: _Rate = 32 * 1024 * 1024
+    transfer_rate: PresetOnly[_Rate] = 32 * 1024 * 1024
     """The rate limit in bytes per second for fetching keys from other nodes. Lower values leave
     more bandwidth for calls, and higher values restore missing replicas sooner.
     """

@@ -1,4 +1,8 @@
-"""The presets for one machine, a local network and a wide-area network."""
+"""The presets for one machine, a local network and a wide-area network.
+
+A preset provides the defaults of the settings, and the final values of the fields that are marked
+`PresetOnly`. Only `tune` in `_settings.py` overrides those, for microos's own tools and tests.
+"""
 
 from typing import Any
 

@@ -6,7 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.fields import Section
+from microos._base.fields import PresetOnly, Section
 from microos.settings._types import Delay, Number, Seconds
 
 _VOTERS_MAX = 5
@@ -28,7 +28,7 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     """The upper bound of the election timeout in seconds, referred to as E in other settings. Each
     timeout is drawn from [E/2, E); for comparison, etcd uses 1 to 2 seconds. The timeout is
     extended up to eightfold on disks where fsync takes longer than E/8. The shortest lock TTL and
-    the time to detect a dropped connection follow from E, which must be at least 0.1 seconds.
+    the time to detect a dropped connection follow from E, which must be from 0.1 to 30 seconds.
     """
 
     heartbeat_interval: Seconds = 0.125
@@ -36,10 +36,10 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     `raft.election_timeout_max`.
     """
 
-    append_entries_max: Number = 4096
+    append_entries_max: PresetOnly[Number] = 4096
     """The maximum number of log entries per append request."""
 
-    inflight_max: Number = 256
+    inflight_max: PresetOnly[Number] = 256
     """The maximum number of unacknowledged append requests per follower."""
 
     uncommitted_bytes_max: _EntrySize = 64 * 1024 * 1024
@@ -48,16 +48,16 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     while it is in the queue.
     """
 
-    apply_bytes_max: Number = 1024 * 1024
+    apply_bytes_max: PresetOnly[Number] = 1024 * 1024
     """The maximum size in bytes of committed entries that are waiting to be applied."""
 
-    snapshot_after_entries: Number = 20_000
+    snapshot_after_entries: PresetOnly[Number] = 20_000
     """Take a snapshot after this many Raft log entries have been applied."""
 
-    snapshot_after_bytes: Number = 4 * 1024 * 1024
+    snapshot_after_bytes: PresetOnly[Number] = 4 * 1024 * 1024
     """Take a snapshot after the Raft log has grown by this many bytes."""
 
-    trailing_bytes: _Size = 8 * 1024 * 1024
+    trailing_bytes: PresetOnly[_Size] = 8 * 1024 * 1024
     """The number of bytes of the Raft log to retain in memory after a snapshot, so that slow
     followers can catch up. A follower that falls further behind receives the snapshot instead.
     """
@@ -94,7 +94,7 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     quiet: Delay = 2.0
     """Seconds that a seed spends looking for an existing cluster before it bootstraps a new one."""
 
-    evidence: bool = True
+    evidence: PresetOnly[bool] = True
     """Whether followers start an election immediately when there is evidence that the leader's
     process has died. A lost connection to the leader, followed by a refused reconnection attempt,
     counts as such evidence.

@@ -6,7 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.fields import Section
+from microos._base.fields import PresetOnly, Section
 from microos.settings._types import Seconds
 
 _Weight = Annotated[int, Meta(ge=1, le=limits.RING_WEIGHT_MAX)]
@@ -38,12 +38,12 @@ class RingSettings(Section, frozen=True, kw_only=True):
     region only if the local region has no available instance.
     """
 
-    batch_window: Seconds = 1.0
+    batch_window: PresetOnly[Seconds] = 1.0
     """Seconds to wait for further membership changes, so that they are batched into one ring epoch.
     Lower values start rebalancing sooner but move keys more often.
     """
 
-    batch_window_max: Seconds = 2.0
+    batch_window_max: PresetOnly[Seconds] = 2.0
     """The maximum batching delay in seconds while membership changes keep arriving. This is also
     the minimum interval between ring epochs.
     """

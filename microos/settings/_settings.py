@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta
-from msgspec.structs import asdict, force_setattr
+from msgspec.structs import asdict, force_setattr, replace
 
 from microos._base import limits
 from microos._base.fields import (
@@ -21,8 +21,10 @@ from microos._base.fields import (
     field_types,
     flatten,
     get_field,
+    is_preset_only,
     is_section,
     replace_fields,
+    setting_types,
     split_by_section,
     to_commented_toml,
     unknown_field_error,
@@ -196,7 +198,7 @@ class Settings(Section, frozen=True, kw_only=True):
         Args:
             changes: Fields to override, as for `replace`.
         """
-        return cls(**PRESETS["local"]).replace(**changes)
+        return cls(**_preset_sections("local")).replace(**changes)
 
     @classmethod
     def lan(cls, **changes: Any) -> "Settings":
@@ -205,7 +207,7 @@ class Settings(Section, frozen=True, kw_only=True):
         Args:
             changes: Fields to override, as for `replace`.
         """
-        return cls(**PRESETS["lan"]).replace(**changes)
+        return cls(**_preset_sections("lan")).replace(**changes)
 
     @classmethod
     def wan(cls, **changes: Any) -> "Settings":
@@ -214,7 +216,7 @@ class Settings(Section, frozen=True, kw_only=True):
         Args:
             changes: Fields to override, as for `replace`.
         """
-        return cls(**PRESETS["wan"]).replace(**changes)
+        return cls(**_preset_sections("wan")).replace(**changes)
 
     @classmethod
     def load(
@@ -252,7 +254,7 @@ class Settings(Section, frozen=True, kw_only=True):
         given = {
             **flatten(defaults or {}, "default"),
             **read_file(path, errors),
-            **read_environment(variables, _FIELD_TYPES),
+            **read_environment(variables, _SETTING_TYPES),
             **flatten(arguments, "argument"),
         }
         settings = _apply_to_preset(given, errors)
@@ -383,7 +385,34 @@ class Settings(Section, frozen=True, kw_only=True):
 
         Secrets are omitted. Otherwise, loading the returned TOML reproduces these settings exactly.
         """
-        return _TOML_HEADER + to_commented_toml(self)
+        return f'{_TOML_HEADER}\npreset = "{_preset_of(self)}"\n{to_commented_toml(self)}'
+
+
+def tune(settings: Settings, **sections: Mapping[str, Any]) -> Settings:
+    """Return a copy with some fields changed, which unlike in `replace` may be preset-only.
+
+    This is for microos's own tools and tests, as in `tune(settings, raft={"inflight_max": 1})`.
+    """
+    changed = {
+        name: replace(getattr(settings, name), **fields) for name, fields in sections.items()
+    }
+    return settings.replace(**changed)
+
+
+def _preset_sections(preset: str) -> dict[str, Any]:
+    """Return the sections that a preset changes, as objects so that any field is accepted."""
+    return {name: _SECTIONS[name](**fields) for name, fields in PRESETS[preset].items()}
+
+
+def _preset_of(settings: Settings) -> str:
+    """Return the preset that has the most preset-only values in common with `settings`."""
+    names = [name for name, kind in _FIELD_TYPES.items() if is_preset_only(kind)]
+
+    def values_in_common(preset: str) -> int:
+        other = Settings(**_preset_sections(preset))
+        return sum(get_field(settings, name) == get_field(other, name) for name in names)
+
+    return max(PRESETS, key=values_in_common)
 
 
 def _or_ports_of(own: PortRange, other: PortRange) -> PortRange:
@@ -392,6 +421,9 @@ def _or_ports_of(own: PortRange, other: PortRange) -> PortRange:
 
 _FIELD_TYPES = field_types(Settings)
 """The type of every field, keyed by its dotted name."""
+
+_SETTING_TYPES = setting_types(Settings)
+"""The fields that can be set by name. The others are preset-only."""
 
 _REMOVED = (
     *("raft.pre_vote", "raft.check_quorum", "raft.append_bytes_max", "raft.inflight_bytes_max"),
@@ -420,7 +452,7 @@ def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Se
     changes = _convert_valid({name: given[name] for name in given if name != "preset"}, errors)
     preset = given.get("preset")
     if preset is None:
-        local: Settings = replace_fields(Settings(**PRESETS["local"]), changes)
+        local: Settings = replace_fields(Settings(**_preset_sections("local")), changes)
         if not local._is_networked:
             return local
         chosen = "lan"
@@ -430,7 +462,7 @@ def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Se
             known = ", ".join(PRESETS)
             errors.append(f"preset{preset.where}: expected one of {known}, got {chosen!r}")
             chosen = "lan"
-    settings: Settings = replace_fields(Settings(**PRESETS[chosen]), changes)
+    settings: Settings = replace_fields(Settings(**_preset_sections(chosen)), changes)
     return settings
 
 
@@ -438,7 +470,8 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
     """Convert the valid values, and append an error for each invalid one."""
     values: dict[str, Any] = {}
     for name, item in given.items():
-        if name in _FIELD_TYPES:
+        # A section object holds all of its fields, so a copy must accept the preset-only ones too.
+        if name in _SETTING_TYPES or (item.is_from_section and name in _FIELD_TYPES):
             try:
                 values[name] = convert_field(name, _FIELD_TYPES[name], item)
             except FieldValidationError as error:
@@ -449,10 +482,12 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
             errors.append(f"{name}{item.where}: expected a section [{name}], got {item.value!r}")
         elif name in ("host", "port"):
             errors.append(f"{name}{item.where}: no such setting; set `bind` to HOST:PORT or :PORT")
+        elif name in _FIELD_TYPES:
+            errors.append(f"{name}{item.where}: no such setting; remove it")
         elif name in _REMOVED:
             errors.append(f"{name}{item.where}: no longer configurable; remove it")
         else:
-            known = [other for other in (*_FIELD_TYPES, "preset") if other != name]
+            known = [other for other in (*_SETTING_TYPES, "preset") if other != name]
             spelled = variable_name if item.source.startswith(VARIABLE_PREFIX) else str
             errors.append(str(unknown_field_error(name, item, known, spelled)))
     return values

@@ -6,7 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base.duration import DerivedTimeouts
-from microos._base.fields import DURATION, Section
+from microos._base.fields import DURATION, PresetOnly, Section
 from microos.settings._types import Seconds
 
 _Wait = Annotated[float, DURATION, Meta(ge=0.0)]
@@ -41,7 +41,7 @@ class SyncSettings(Section, frozen=True, kw_only=True):
     stuck. Use inf to disable the check.
     """
 
-    command_ttl: Seconds = 60.0
+    command_ttl: PresetOnly[Seconds] = 60.0
     """The TTL in seconds of the node's command session, which is used for all Raft commands except
     lock operations. Must be at least twice `raft.election_timeout_max`.
     """
@@ -54,7 +54,10 @@ def validate_sync(sync: SyncSettings, election_timeout_max: float) -> Iterator[s
     if sync.ttl < derived.ttl_min:
         yield f"sync.ttl: expected at least twice {election}, got {sync.ttl}"
     if sync.command_ttl < derived.ttl_min:
-        yield f"sync.command_ttl: expected at least twice {election}, got {sync.command_ttl}"
+        yield (
+            f"raft.election_timeout_max: expected at most {sync.command_ttl / 2:g} s, so that a "
+            f"node's command session outlasts an election, got {election_timeout_max}"
+        )
     ttls = (derived.ttl_min, derived.presence_ttl, sync.ttl, sync.command_ttl)
     if not all(derived.survives_dropped_connection(max(ttl, derived.ttl_min)) for ttl in ttls):
         yield (

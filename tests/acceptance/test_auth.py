@@ -36,6 +36,7 @@ from microos.router._middleware import OutgoingCall, Proceed, middleware
 from microos.service import _serving as serving
 from microos.service._service import Service
 from microos.settings import AuthSettings, Settings
+from microos.settings._settings import tune
 from tests.access import as_operator
 from tests.auth.test_tokens import Issuer
 from tests.sim.scenario import Cluster, run_cluster
@@ -722,7 +723,7 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
         ).encode()
         places["packets"] = b"\n".join(sent)
 
-    settings = SETTINGS.replace(raft={"snapshot_after_entries": 10})
+    settings = tune(SETTINGS, raft={"snapshot_after_entries": 10})
     run_cluster(scenario, 3, seed=5, settings=settings, services=services)
 
     hidden = set().union(*(encodings(text.encode()) for text in secrets), *map(encodings, keys))

@@ -22,6 +22,7 @@ from microos._cluster.consensus.streamer import StateStreamer
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.composite import CompositeMachine
 from microos.raft.entry import EntryKind, RaftEntry
+from microos.settings._settings import tune
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
@@ -316,7 +317,7 @@ def test_the_first_call_of_a_client_finds_a_service_with_a_long_schema() -> None
 
 def test_a_client_behind_the_compacted_log_resumes_from_a_snapshot() -> None:
     settings = microos.Settings.local()
-    settings = settings.replace(raft={"snapshot_after_entries": 5, "trailing_bytes": 0})
+    settings = tune(settings, raft={"snapshot_after_entries": 5, "trailing_bytes": 0})
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -334,7 +335,7 @@ def test_a_client_keeps_up_with_large_events_without_snapshots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     settings = microos.Settings.local()
-    settings = settings.replace(raft={"snapshot_after_bytes": 1 << 20, "trailing_bytes": 3 << 20})
+    settings = tune(settings, raft={"snapshot_after_bytes": 1 << 20, "trailing_bytes": 3 << 20})
     snapshots: list[Index] = []
 
     async def scenario(cluster: Cluster) -> None:

@@ -26,6 +26,7 @@ from microos.raft.diagnostics import SnapshotRestored
 from microos.service._service import Service
 from microos.service._serving import HandlerCall, Proceed
 from microos.settings import Settings
+from microos.settings._settings import tune
 from microos.testing._sim.machine import PORT
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -463,7 +464,7 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
 def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
     group = Group("mailer", 2)
     origins = ("orders", "payments", "shipping")
-    settings = SETTINGS.replace(raft={"snapshot_after_entries": 20, "trailing_bytes": 0})
+    settings = tune(SETTINGS, raft={"snapshot_after_entries": 20, "trailing_bytes": 0})
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, group)
@@ -554,8 +555,9 @@ async def chunk_files(cluster: Cluster, machine: int) -> list[str]:
 
 @pytest.mark.system
 def test_age_and_size_retention_hold_for_an_hour() -> None:
-    settings = SETTINGS.replace(
-        raft={"snapshot_after_entries": 50, "election_timeout_max": 8.0, "heartbeat_interval": 1.0}
+    settings = tune(
+        SETTINGS,
+        raft={"snapshot_after_entries": 50, "election_timeout_max": 8.0, "heartbeat_interval": 1.0},
     )
 
     async def scenario(cluster: Cluster) -> None:

@@ -10,6 +10,7 @@ import pytest
 import microos
 from microos._base.clock import Clock
 from microos._cluster.consensus.freshness import Freshness
+from microos.settings._settings import tune
 from tests.acceptance.roles import start_cluster, with_role
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -70,7 +71,7 @@ def test_a_node_is_stale_until_it_has_caught_up(role: str, fault: str) -> None:
 
     settings = microos.Settings.lan()
     if fault == "snapshot":
-        settings = settings.replace(raft={"snapshot_after_entries": 5, "trailing_bytes": 1024})
+        settings = tune(settings, raft={"snapshot_after_entries": 5, "trailing_bytes": 1024})
     run_cluster(scenario, 4, first=0, settings=with_role(settings, role))
 
 

@@ -13,6 +13,7 @@ from microos._cluster.diagnostics import HandoverIncomplete, NodeNotReady
 from microos.raft.diagnostics import FollowerTooSlow, SnapshotStarted
 from microos.ring.entry import pack_entry, version_bytes
 from microos.service import Service
+from microos.settings._settings import tune
 from tests.acceptance.test_admission import SETTINGS as TOKEN_SETTINGS
 from tests.acceptance.test_admission import form_cluster, is_ready
 from tests.sim.scenario import Cluster, run_cluster
@@ -25,7 +26,7 @@ RATE = 100_000
 DOCUMENTS, DOCUMENT_SIZE = 20, 50_000
 SNAPSHOT_TIME = DOCUMENTS * DOCUMENT_SIZE / RATE
 SHORT_LOG = {"trailing_bytes": 100_000, "snapshot_after_bytes": 100_000}
-SETTINGS = microos.Settings.lan(raft=SHORT_LOG)
+SETTINGS = tune(microos.Settings.lan(), raft=SHORT_LOG)
 NO_REPLICAS = SETTINGS.replace(ring={"participate": False}).ring
 
 ROLES: dict[str, dict[str, Any]] = {

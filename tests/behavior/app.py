@@ -53,6 +53,7 @@ from _pytest.assertion.rewrite import rewrite_asserts
 import microos
 from microos import aio, blocking
 from microos.auth import generate_secret
+from tests.tuning import patient_preset
 
 T = TypeVar("T")
 
@@ -62,15 +63,12 @@ Role = Literal["client", "member"]
 PATIENCE = 60.0
 """Seconds to wait for anything that must happen. Only a failing test waits this long."""
 
-SETTINGS = microos.Settings.local(
+SETTINGS = patient_preset(PATIENCE).replace(
     secret=generate_secret(),
-    # No node fails in these tests, so a slow machine must not look like a failure.
-    gossip={"suspicion_factor": 100.0, "exchange_timeout": PATIENCE, "gossip_interval": 0.01},
     raft={"heartbeat_interval": 0.03},
     rpc={"timeout": PATIENCE},
     kv={"timeout": PATIENCE, "drop_grace": 2 * PATIENCE, "require_data_dir": False},
     sync={"wait": PATIENCE},
-    ring={"batch_window": 0.01, "batch_window_max": 0.02},
     trace={"sample": 1.0, "rate": 1000},
 )
 

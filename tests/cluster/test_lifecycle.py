@@ -30,6 +30,7 @@ from microos.raft.diagnostics import SnapshotRestored
 from microos.raft.entry import LogCommand
 from microos.ring.diagnostics import RingEpochProposed
 from microos.settings import RaftSettings, Settings
+from microos.settings._settings import tune
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import SimulatedProcess
 from tests.sim.disk_faults import corrupt
@@ -82,8 +83,10 @@ def test_other_tasks_run_while_a_node_applies_a_long_log(monkeypatch: pytest.Mon
 
 def test_a_new_node_becomes_ready_even_if_no_entry_follows_its_snapshot() -> None:
     """The snapshot already contains the node's addition to the group."""
-    settings = Settings.local(
-        raft={"snapshot_after_entries": 1, "trailing_bytes": 0}, ring={"participate": False}
+    settings = tune(
+        Settings.local(),
+        raft={"snapshot_after_entries": 1, "trailing_bytes": 0},
+        ring={"participate": False},
     )
 
     async def scenario(cluster: Cluster) -> None:

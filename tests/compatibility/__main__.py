@@ -24,6 +24,7 @@ from microos._base.types import BootId
 from microos._net import wire
 from microos.blocking import Node
 from microos.event._machine import CHUNK_TOPICS
+from microos.settings import RaftSettings
 from microos.testing import eventually
 from tests.compatibility import shop
 from tests.compatibility.messages import ExampleMaker, describe, message_types
@@ -66,7 +67,8 @@ def save_cluster(folder: Path, directory: Path) -> dict[str, Any]:
     def snapshots() -> set[Path]:
         return set(directory.glob("*.snap"))
 
-    with shop.open_node(directory, shop.mailer, raft={"snapshot_after_entries": 100}) as node:
+    raft = RaftSettings(snapshot_after_entries=100)
+    with shop.open_node(directory, shop.mailer, raft=raft) as node:
         node.event.retention(seconds=shop.DECADES)
         write_data(node, "snapshot")
         # This many topics close a chunk, which is stored in a file of its own.

@@ -27,6 +27,7 @@ from microos.config._layers import ConfigSource
 from microos.config._resolver import ConfigSourceRecovered
 from microos.config._sources import FileReader, UrlReader
 from microos.settings import Settings
+from microos.settings._settings import tune
 
 pytestmark = [pytest.mark.proc]
 
@@ -64,7 +65,7 @@ async def test_files_are_reloaded_and_a_broken_one_keeps_its_last_good_values(
     sources = {"files": files, "url": "http://127.0.0.1:1/c.json", "url_interval": 0.1}
     diagnostics: list[object] = []
     async with microos.open(
-        settings=Settings.local(config=sources),
+        settings=tune(Settings.local(), config=sources),
         observe=lambda _, diagnostic: diagnostics.append(diagnostic),
     ) as node:
         config = node.config
@@ -220,7 +221,7 @@ async def test_every_source_gives_applications_the_same_values(
         "url_interval": 0.1,
         "values": [f"environment={to_json(FIRST)}"],
     }
-    async with microos.open(settings=Settings.local(config=settings)) as node:
+    async with microos.open(settings=tune(Settings.local(), config=settings)) as node:
         for value in (FIRST, SECOND):
             for kind, path in files.items():
                 path.write_text(WRITERS[kind]({kind: value}), encoding="utf-8")

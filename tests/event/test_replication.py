@@ -14,13 +14,15 @@ from microos.errors import NoQuorumError
 from microos.event import _machine as machine
 from microos.event._replication import EventsUnavailable
 from microos.settings import Settings
+from microos.settings._settings import tune
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 # Without the ring, nothing but the events can delay a shutdown or readiness.
-SETTINGS = Settings.local(ring={"participate": False}).replace(
-    raft={"snapshot_after_entries": 10, "trailing_bytes": 0}
+SETTINGS = tune(
+    Settings.local(ring={"participate": False}),
+    raft={"snapshot_after_entries": 10, "trailing_bytes": 0},
 )
 COUNT = 60
 DIRECTORIES = pytest.mark.parametrize("disk", [{}, {"data_dir": None}], ids=["disk", "memory"])

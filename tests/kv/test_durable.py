@@ -13,6 +13,7 @@ from microos import ConflictError, LimitError, RejectedError, Settings
 from microos._base import limits
 from microos._cluster.diagnostics import InMemoryDataDropped
 from microos.kv._bucket import Bucket
+from microos.settings._settings import tune
 from tests.acceptance.test_client import start_client
 from tests.kv.test_handover import reported
 from tests.sim.scenario import Cluster, run_cluster
@@ -66,7 +67,7 @@ def test_the_history_is_linearizable_across_crashes_partitions_and_power_loss(
             await history.read(cluster[0].kv.bucket("durable", int, durable=True), key)
         history.check()
 
-    settings = Settings.local(raft={"snapshot_after_entries": 30, "trailing_bytes": 0})
+    settings = tune(Settings.local(), raft={"snapshot_after_entries": 30, "trailing_bytes": 0})
     run_cluster(scenario, 5, seed=seed, first=3, settings=settings)
 
 

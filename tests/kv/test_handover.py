@@ -10,11 +10,12 @@ import trio
 from microos._cluster.diagnostics import HandoverIncomplete, InMemoryDataDropped, NodeDraining
 from microos.errors import LimitError, NoQuorumError, UncertainError
 from microos.settings import Settings
+from microos.settings._settings import tune
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
-SLOW = Settings.lan(kv={"transfer_rate": 64 * 1024}, trace={"rate": 0})
+SLOW = tune(Settings.lan(), kv={"transfer_rate": 64 * 1024}, trace={"rate": 0})
 VALUE = b"x" * 32 * 1024
 """At the rate of `SLOW`, two such values move per second."""
 

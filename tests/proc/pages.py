@@ -34,6 +34,7 @@ from click.testing import CliRunner
 import microos.aio
 from microos._cli.commands import cli
 from microos.errors import UnavailableError
+from microos.settings._presets import PRESETS
 from tests.proc.processes import TIMEOUT, eventually, free_port
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -51,8 +52,6 @@ LOG = Path("log")
 SETTINGS = {
     "MICROOS_BIND": "127.0.0.1:0",
     "MICROOS_TIMEOUT": str(TIMEOUT),
-    # Most pages use a single node, so there is nothing to batch.
-    "MICROOS_RING__BATCH_WINDOW": "0.01",
 }
 
 HTTP_PORT = "7980"
@@ -176,6 +175,8 @@ def run_shell(line: str) -> subprocess.CompletedProcess[str]:
 def main() -> None:
     with LOG.open("w") as log:
         os.dup2(log.fileno(), 2)
+    # Most pages use a single node, so there is nothing to batch.
+    PRESETS["local"]["ring"]["batch_window"] = 0.01
     environment = {**os.environ, **SETTINGS}
     port = str(free_port())
     for name in sys.argv[1:]:

@@ -15,12 +15,14 @@ import pytest
 
 from microos import blocking
 from microos.settings import Settings
+from microos.settings._settings import tune
 from tests.proc.processes import TIMEOUT, Processes, eventually, free_port
+from tests.tuning import tuned_environment
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-SETTINGS = Settings.local(
-    cluster=Processes.cluster,
+SETTINGS = tune(
+    Settings.local(cluster=Processes.cluster),
     kv={"transfer_rate": 64 * 1024},
     # Nothing fails in these tests, so a slow machine must not look like a failure.
     gossip={"suspicion_factor": 100.0},
@@ -93,7 +95,7 @@ def slow_successor(address: str) -> Iterator[None]:
 def environment(**more: str) -> dict[str, str]:
     return {
         "MICROOS_CLUSTER": Processes.cluster,
-        "MICROOS_GOSSIP__SUSPICION_FACTOR": "100",
+        **tuned_environment({"gossip.suspicion_factor": 100.0}),
         "MICROOS_SHUTDOWN__STALL_TIMEOUT": "600",
         **more,
     }

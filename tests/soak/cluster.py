@@ -15,6 +15,7 @@ from microos.auth import generate_secret
 from microos.errors import MicroosError
 from tests.proc.processes import Process, eventually
 from tests.soak.records import STEADY, Usage
+from tests.tuning import tuned_environment
 
 CLUSTER = "soak"
 SHOP = Path(__file__).parents[2] / "examples" / "shop"
@@ -35,7 +36,7 @@ SHORTENED = {
     "trace.ttl": 300,
     "kv.tombstone_window": 300,
 }
-"""The settings whose defaults would keep memory growing beyond the first third of an hour."""
+"""The fields whose defaults would keep memory growing beyond the first third of an hour."""
 
 
 class ShopProcess(Process):
@@ -107,8 +108,7 @@ class Shop:
             "MICROOS_SECRET": generate_secret(),
             "SHOP_DATABASE": f"sqlite:///{folder / 'shop.db'}",
         }
-        for name, value in SHORTENED.items():
-            shared[f"MICROOS_{name.upper().replace('.', '__')}"] = str(value)
+        shared |= tuned_environment(SHORTENED)
         run = ["microos", "run", "--log-file=none", *(f"shop.{name}:service" for name in SERVICES)]
         self.members = []
         for name, own_port in ports.items():

@@ -1,0 +1,25 @@
+"""Preset-only values for tests that can't call `tune` themselves."""
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from microos.settings import Settings
+from microos.settings._settings import tune
+
+
+def tuned_environment(values: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables that put values, by dotted name, in a subprocess's `local` preset."""
+    paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]
+    return {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "TUNED_PRESET": json.dumps(values)}
+
+
+def patient_preset(patience: float) -> Settings:
+    """Return a preset that converges quickly, and doesn't mistake a slow machine for a failure."""
+    return tune(
+        Settings.local(),
+        gossip={"suspicion_factor": 100.0, "exchange_timeout": patience, "gossip_interval": 0.01},
+        ring={"batch_window": 0.01, "batch_window_max": 0.02},
+    )
