@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[1]
 SETTINGS = """\
 # Settings
 
-Generated from `microos/settings.py` by `make docs`. Do not edit.
+Generated from `microos/settings/` by `make docs`. Do not edit.
 
 A node reads its settings once, at startup. If any are invalid, it reports every error and exits.
 Settings are loaded from the following sources, with later sources taking precedence:
@@ -51,7 +51,8 @@ environment. The output is a valid `microos.toml`.
 ## Presets
 
 Choose a preset with `preset` in the file, or with `MICROOS_PRESET`. The defaults on this page are
-those of `lan`, followed by those of the other presets where they differ.
+those of `lan`, followed by those of the other presets where they differ. A preset also tunes
+the protocols' internals, such as gossip timing and snapshot thresholds, which have no settings.
 
 {entries}
 """

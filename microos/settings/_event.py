@@ -1,0 +1,63 @@
+"""Settings for durable events."""
+
+from collections.abc import Iterator
+from typing import Annotated
+
+from msgspec import Meta
+
+from microos._base.fields import SECRET, Section
+
+_Backend = Annotated[
+    str,
+    SECRET,
+    Meta(
+        # Redis URLs get past this pattern, so that `validate_event` can explain what to use.
+        pattern="^((redis|valkey|kafka)s?://.+)?$",
+        description="that starts with kafka:// or kafkas://",
+    ),
+]
+
+
+class EventSettings(Section, frozen=True, kw_only=True):
+    """Durable events.
+
+    Example:
+        >>> settings = microos.Settings.lan(event={"platform": False})
+        >>> settings.event.platform
+        False
+    """
+
+    platform: bool = True
+    """Whether this node publishes platform events, such as `microos.member.died`."""
+
+    backend: _Backend = ""
+    """The Kafka cluster that stores events, as in `kafka://HOST:PORT,HOST:PORT`, or `kafkas://` for
+    TLS. This setting requires the `kafka` extra and must be the same on all nodes, including
+    clients. If empty, events are stored in the Raft log. The URL is never printed, because it may
+    contain a password.
+    """
+
+
+def validate_event(event: EventSettings) -> Iterator[str]:
+    """Yield an error if the backend's URL isn't a valid Kafka URL, or its extra is missing."""
+    url = event.backend
+    if not url:
+        return
+    # Imported lazily, because few nodes use an external backend.
+    from importlib.util import find_spec
+
+    from microos._base.extras import missing_extra
+    from microos._base.kafka_url import parse_url
+
+    if not url.startswith("kafka"):
+        yield (
+            "event.backend: events can't be stored in Redis or Valkey; use Kafka, as in "
+            "kafka://HOST:PORT, or remove the setting to store them in the cluster"
+        )
+        return
+    try:
+        parse_url(url)
+    except ValueError as error:
+        yield f"event.backend: {error}"
+    if find_spec("confluent_kafka") is None:
+        yield missing_extra("event.backend: Kafka", "kafka")
