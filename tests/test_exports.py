@@ -305,7 +305,6 @@ def test_import_microos_loads_few_modules() -> None:
 
 RARE = {
     *(
-        "microos.monitor._engine",
         "microos._admin.operations",
         "microos._admin.server",
         "microos._admin.registry",

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from functools import cached_property
 from typing import TYPE_CHECKING
 
 import trio
@@ -29,6 +28,7 @@ from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.role import RaftRole
 from microos._cluster.diagnostics import NodeOpened
+from microos._cluster.engines import EngineMonitor
 from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.gateway import ClientGateway
@@ -57,7 +57,6 @@ from microos.raft.sessions import CLUSTER_VERSION
 
 if TYPE_CHECKING:
     from microos._cluster.admission.keys import RegisteredKeys
-    from microos._cluster.engines import EngineMonitor
 
 
 class Kernel:
@@ -72,6 +71,7 @@ class Kernel:
         self.tasks = tasks = NodeTasks(runtime)
         self.telemetry = telemetry = NodeTelemetry(local, tasks)
         self.machines = MachineRegistry(telemetry)
+        self.engines = EngineMonitor(local, tasks, telemetry)
         self.access_control = AccessControl(local, tasks, telemetry)
         self.access = self.access_control.policy
 
@@ -124,12 +124,6 @@ class Kernel:
         if self.registered is not None:
             self._connect_untrusted_clients(parts, self.registered)
 
-    @cached_property
-    def engines(self) -> EngineMonitor:
-        from microos._cluster.engines import EngineMonitor  # Most nodes use no external engine.
-
-        return EngineMonitor(self.local, self.tasks, self.telemetry)
-
     def _connect_untrusted_clients(self, parts: GroupParts, keys: RegisteredKeys) -> None:
         from microos._cluster.membership.roster import ClientRoster, MemberTableServer
 
@@ -168,8 +162,7 @@ class Kernel:
         """Start all of the node's tasks in `nursery`."""
         local, members, seeds = self.local, self.members, self.finder.seeds
         self.tasks.attach(nursery)
-        if "engines" in vars(self):
-            await self.engines.verify()
+        await self.engines.verify()
         log = local.recovered_log
         recovered = await self._role.replay(log) if log is not None else None
         self.telemetry.emit("node", NodeOpened(self.node_id, self.name, str(local.address)))

@@ -16,18 +16,16 @@ from collections.abc import (
 )
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 import trio
 
-import microos.auth
 import microos.event
-import microos.kv
-import microos.sync
 from microos._admin.connections import ControlConnections
 from microos._admin.node_service import node_service
 from microos._base import limits
 from microos._base.arguments import require_seconds
+from microos._base.callbacks import do_nothing
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
@@ -38,23 +36,34 @@ from microos._execution.portal.portal import Portal
 from microos._execution.portal.proxy import Adapter, SameLoopAdapter
 from microos._execution.portal.threads import BlockingFrontEnd
 from microos._execution.scheduler import Scheduler, TaskScheduler
-from microos._node.deferred import deferred
+from microos._node.backup import backup, restore
 from microos._node.service_host import ServiceHost
 from microos._security.access import ADMIN
 from microos._values import UNTYPED, Codec, codec_of
+from microos.auth._auth import Auth
 from microos.auth._driver import AuthDriver
 from microos.config._config import Config
+from microos.db._databases import Databases
 from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
-from microos.event._group_machine import GroupMachine
+from microos.event._events import Events
+from microos.event._log import EventLog
+from microos.event._transient import MessageBus
 from microos.gossip.members import GossipMember
-from microos.kv._durable_machine import DurableNames
+from microos.kv._driver import StoreDriver
+from microos.kv._durable import DurableStore
+from microos.kv._engine_bucket import BucketEngines
+from microos.kv._gateway import StoreGateway
+from microos.kv._kv import Kv
 from microos.kv._losses import DataLossReporter
 from microos.log._logs import Logs
 from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
+from microos.monitor._engine import HealthEngine
+from microos.monitor._inventory_recorder import InventoryRecorder
 from microos.monitor._monitor import Monitor
 from microos.monitor._own_events import ClientEventSender
+from microos.monitor._platform_events import PlatformEvents
 from microos.router._middleware import filter_middleware
 from microos.router._router import Router
 from microos.router._routes import Routes
@@ -72,22 +81,11 @@ from microos.service._service import Service, service_records
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks
 from microos.service._stream import Stream, call_with_arguments, wrap_iterators
 from microos.sync._leader_task import LeaderTasks
-from microos.sync._machine import LockMachine
+from microos.sync._lock import Sync
+from microos.task._cron import schedule_tasks
+from microos.task._inspector import TaskInspector
+from microos.task._tasks import Tasks
 from microos.trace._traces import Traces
-
-if TYPE_CHECKING:
-    import microos.db
-    import microos.task
-    from microos.auth._auth import Auth
-    from microos.db._databases import Databases
-    from microos.event._events import Events
-    from microos.event._log import EventLog
-    from microos.event._transient import MessageBus
-    from microos.kv._kv import Kv
-    from microos.monitor._engine import HealthEngine
-    from microos.sync._lock import Sync
-    from microos.task._inspector import TaskInspector
-    from microos.task._tasks import Tasks
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -100,95 +98,6 @@ AdapterFactory = Callable[[Portal, BlockingFrontEnd], Adapter]
 
 def same_loop_adapter(portal: Portal, threads: BlockingFrontEnd) -> Adapter:
     return SameLoopAdapter()
-
-
-def _load_sync(node: Node) -> Callable[[], Sync]:
-    from microos.sync._lock import Sync
-
-    kernel = node._kernel
-    return lambda: Sync(kernel, kernel.settings.sync, kernel.name)
-
-
-def _load_kv(node: Node) -> Callable[[], Kv]:
-    from microos.kv._driver import StoreDriver
-    from microos.kv._durable import DurableStore
-    from microos.kv._kv import Kv
-
-    def create() -> Kv:
-        kernel, settings = node._kernel, node._kernel.settings
-        driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-        durable = DurableStore(kernel)
-        engines = None
-        if settings.kv.backend or settings.kv.backends:
-            from microos.kv._engine_bucket import BucketEngines
-
-            engines = BucketEngines(kernel, driver)
-            durable.machine.require_embedded = engines.require_embedded
-        if settings.ring.participate:
-            from microos.kv._gateway import StoreGateway
-
-            StoreGateway(kernel, driver, durable)
-        return Kv(kernel, driver, durable, node._losses, settings.kv.timeout, engines)
-
-    return create
-
-
-def _load_messages(node: Node) -> Callable[[], MessageBus]:
-    from microos.event._transient import MessageBus
-
-    return lambda: MessageBus(node._kernel, node.discovery, node._subscribers)
-
-
-def _load_auth(node: Node) -> Callable[[], Auth]:
-    from microos.auth._auth import Auth
-
-    return lambda: Auth(node._kernel, node._auth)
-
-
-def _load_event(node: Node) -> Callable[[], Events]:
-    from microos.event._events import Events
-
-    kernel = node._kernel
-    return lambda: Events(
-        kernel,
-        node._messages,
-        name=kernel.name,
-        origin=kernel.local.service or kernel.name,
-        tasks=lambda: node.tasks,
-    )
-
-
-def _load_tasks(node: Node) -> Callable[[], Tasks]:
-    from microos.task._tasks import Tasks
-
-    return lambda: Tasks(node._kernel, node.event)
-
-
-def _load_task_inspector(node: Node) -> Callable[[], TaskInspector]:
-    from microos.task._inspector import TaskInspector
-
-    return lambda: TaskInspector(node.tasks._store, node.sync._machine, node.discovery)
-
-
-def _load_db(node: Node) -> Callable[[], Databases]:
-    from microos.db._databases import Databases
-
-    return lambda: Databases(
-        node._kernel,
-        node.discovery,
-        node.router,
-        node.config,
-        node.event,
-        node.name,
-        node._serve_builtin,
-        lambda: node.sync,
-    )
-
-
-def _load_health(node: Node) -> Callable[[], HealthEngine]:
-    from microos.monitor._engine import HealthEngine
-
-    return lambda: HealthEngine(node)
 
 
 class Node(Handle):
@@ -212,19 +121,19 @@ class Node(Handle):
     """Load balancing, retries and circuit breakers for outgoing calls."""
     routes: Routes
     """Traffic splits between the versions of a service."""
-    auth: microos.auth.Auth = deferred(_load_auth)
+    auth: Auth
     """Authentication and authorization."""
     config: Config
     """Dynamic configuration, replicated to every node."""
-    event: microos.event.Events = deferred(_load_event)
+    event: Events
     """Durable events."""
-    tasks: microos.task.Tasks = deferred(_load_tasks)
+    tasks: Tasks
     """Background tasks."""
-    kv: microos.kv.Kv = deferred(_load_kv)
+    kv: Kv
     """The replicated key-value store."""
-    db: microos.db.Databases = deferred(_load_db)
+    db: Databases
     """Typed tables in external databases."""
-    sync: microos.sync.Sync = deferred(_load_sync)
+    sync: Sync
     """Distributed locks and leader election."""
     metrics: Metrics
     """Metrics for this node and for the cluster."""
@@ -236,9 +145,6 @@ class Node(Handle):
     """Recent call statistics from all nodes."""
     monitor: Monitor
     """Health checks for services and nodes."""
-    _messages = deferred(_load_messages)
-    _health = deferred(_load_health)
-    _task_inspector = deferred(_load_task_inspector)
 
     def __init__(
         self,
@@ -264,14 +170,7 @@ class Node(Handle):
         """This node, wrapped for the application's front end."""
         self._for_threads = threads.wrap(self)
 
-        self.discovery = Discovery(kernel)
-        runners = (
-            HandlerRunner(adapter, self._for_application),
-            HandlerRunner(threads, self._for_threads),
-            self._open_loop_path(adapter),
-        )
-        self._host = ServiceHost(kernel, self.discovery, *runners, middleware, services)
-        self._create_features(services, middleware, adapter)
+        self._create_features(services, middleware, adapter, threads)
 
         control = ControlConnections(self, runtime.clock, kernel.access)
         kernel.transport.links.on_control = control.serve
@@ -295,9 +194,26 @@ class Node(Handle):
         services: Sequence[Service],
         middleware: Sequence[Callable[..., Any]],
         adapter: Adapter,
+        threads: BlockingFrontEnd,
     ) -> None:
-        """Create the features in dependency order."""
-        kernel, settings, host = self._kernel, self._kernel.settings, self._host
+        """Create every feature, in dependency order. Nothing runs until the kernel starts."""
+        kernel = self._kernel
+        settings = kernel.settings
+        names = [service.name for service in services]
+
+        # Calls, in both directions.
+        self.discovery = Discovery(kernel)
+        host = ServiceHost(
+            kernel,
+            self.discovery,
+            application=HandlerRunner(adapter, self._for_application),
+            threads=HandlerRunner(threads, self._for_threads),
+            in_loop=self._open_loop_path(adapter),
+            middleware=middleware,
+            services=services,
+        )
+        host.serve(self._services)
+        self._host = host
         self.router = Router(
             kernel,
             self.discovery,
@@ -307,29 +223,62 @@ class Node(Handle):
             adapter=adapter,
         )
         self._calls = _CallStarter(kernel, self.router, middleware)
-        names = [service.name for service in services]
-        # Use the configured name, because a client node's runtime name includes a random suffix and
-        # would never match a scoped config document.
+
+        # Config, locks and accounts, which live in the Raft log. Documents are scoped by the
+        # configured name, because none would match the random suffix of a client's runtime name.
         scopes = [*names, settings.name] if settings.name else names
         self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
-        # Replication can't skip a state machine and catch up later, so even a client needs the
-        # machines of its deferred features from the start.
-        locks, groups = LockMachine(), GroupMachine()
-        kernel.machines.audit_trails += [lambda: locks.audit, lambda: groups.audit]
-        for machine in (locks, DurableNames(), groups):
-            kernel.machines.register(machine)
-        if tasks := host.tasks(services):
-            LeaderTasks(kernel, self.sync, tasks)
-        self._losses = DataLossReporter(kernel, lambda: self.kv._driver).machine
         self.routes = Routes(kernel, self.router, self.config)
-        self.metrics = Metrics(kernel, self.statistics, lambda: self.kv, names)
-        self.trace = Traces(
-            kernel, lambda: self.kv, settings.trace, kernel.name, "".join(names[:1])
+        self.sync = Sync(kernel, settings.sync, kernel.name)
+        self._leader_tasks = LeaderTasks(kernel, self.sync)
+        self._auth = AuthDriver(kernel, settings.auth, kernel.name, names)
+        self.auth = Auth(kernel, self._auth)
+
+        # Buckets, which live in the ring, in the Raft log or on an external engine.
+        ring_store = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
+        engines = None
+        if settings.kv.backend or settings.kv.backends:
+            engines = BucketEngines(kernel, ring_store)
+        durable_store = DurableStore(kernel, engines.require_embedded if engines else do_nothing)
+        losses = DataLossReporter(kernel, ring_store)
+        self.kv = Kv(
+            kernel, ring_store, durable_store, losses.machine, settings.kv.timeout, engines
         )
+        if settings.ring.participate:
+            StoreGateway(kernel, ring_store, durable_store).serve()
+
+        # Messages, events and tasks. The last two need each other: a task travels as an event, and
+        # a delayed event waits in the task store.
+        self._subscribers = host.message_subscribers(self._services)
+        self._messages = MessageBus(kernel, self.discovery, self._subscribers)
+        self.event = Events(
+            kernel,
+            self._messages,
+            name=kernel.name,
+            origin=kernel.local.service or kernel.name,
+            tasks=lambda: self.tasks,
+        )
+        self.tasks = Tasks(kernel, self.event)
+        self._task_inspector = TaskInspector(self.tasks._store, self.sync._machine, self.discovery)
+
+        self.db = Databases(
+            kernel,
+            self.discovery,
+            self.router,
+            self.config,
+            self.event,
+            self._leader_tasks,
+            name=kernel.name,
+            offer=self._serve_builtin,
+        )
+
+        # Observability. The health engine reads every other feature, including the monitor, which
+        # in turn serves the engine's findings.
+        self.metrics = Metrics(kernel, self.statistics, self.kv, names)
+        primary_service = names[0] if names else ""
+        self.trace = Traces(kernel, self.kv, settings.trace, kernel.name, primary_service)
         self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
-        self.history = History(
-            kernel, self.statistics, lambda: self.kv, lambda: self.discovery._own
-        )
+        self.history = History(kernel, self.statistics, self.kv, lambda: self.discovery._own)
         self.monitor = Monitor(
             kernel,
             kernel.name,
@@ -337,43 +286,23 @@ class Node(Handle):
             self.router,
             host.checks(services),
             lambda: self._health,
-            lambda: self.kv,
+            self.kv,
         )
-        host.serve(self._services)
-        self._subscribers = {
-            subscription.name: host.subscriber(endpoint)._replace(patterns=subscription.patterns)
-            for service in self._services
-            for endpoint, subscription in service._subscribers
-        }
-        self._auth = AuthDriver(kernel, settings.auth, kernel.name, names)
-        if not settings.client:
-            _ = self.sync, self.kv, self.auth, self.event, self.tasks, self._task_inspector, self.db
-        elif settings.event.backend:
-            _ = self.event  # Report an unusable backend now rather than at the first event.
-        if settings.kv.backend or settings.kv.backends:
-            _ = self.kv  # Its engines are probed before the node starts.
-        if settings.ring.participate:
-            _ = self.kv  # Other nodes send requests to any node that offers to own keys.
-        if self._subscribers:
-            _ = self._messages
+        self._health = HealthEngine(self)
         if not kernel.local.never_holds_log:
-            from microos.monitor._inventory_recorder import InventoryRecorder
-
-            InventoryRecorder(kernel, self.discovery, self.monitor._inventory)
+            InventoryRecorder(kernel, self.discovery, self.monitor._inventory).start()
         if settings.event.platform and settings.client:
-            ClientEventSender(kernel)
+            ClientEventSender(kernel).start()
         elif settings.event.platform:
-            from microos.monitor._platform_events import PlatformEvents
+            PlatformEvents(kernel, self.event, kernel.name).start()
 
-            PlatformEvents(kernel, self.event, kernel.name)
-        for service in self._services:
+        # The services' own background work.
+        self._leader_tasks.add(host.tasks(services))
+        for service in services:
             for endpoint, durable in service._durable_subscribers:
                 add = self.tasks._add_worker if endpoint.is_task else self.event._add_consumer
                 add(durable, host.subscriber(endpoint))
-        if schedules := [each for service in services for each in service._schedules]:
-            from microos.task._cron import start_schedules  # Most nodes have no schedule.
-
-            start_schedules(self._task_inspector, self.sync, schedules)
+            self._leader_tasks.add(schedule_tasks(self._task_inspector, service._schedules))
 
     def _serve_builtin(self, service: Service) -> None:
         """Start serving a built-in service on the running node."""
@@ -382,7 +311,7 @@ class Node(Handle):
         clock = self._kernel.runtime.clock
         self.monitor._checks.add(bind_checks([service], application=own, threads=own, clock=clock))
         tasks = bind_leader_tasks([service], application=own, threads=own, clock=clock)
-        LeaderTasks(self._kernel, self.sync, tasks)
+        self._leader_tasks.add(tasks)
 
     def _portal_queues(self) -> tuple[QueueStatistics, ...]:
         size, bound = self._portal.waiting, limits.PORTAL_BATCH
@@ -808,8 +737,6 @@ class Node(Handle):
             LimitError: If the events are too large for a backup.
             RejectedError: If this node is a client.
         """
-        from microos._node.backup import backup
-
         require_seconds("timeout", timeout)
         self._kernel.access.require_scope("backup", ADMIN)
         log = self._event_log()
@@ -841,8 +768,6 @@ class Node(Handle):
             RejectedError: If `data` is not a valid backup or fails authentication
                 (`unauthenticated`), or if this node is not a voter. Nothing was changed.
         """
-        from microos._node.backup import restore
-
         require_seconds("timeout", timeout)
         self._kernel.access.require_scope("restore", ADMIN)
         await restore(

@@ -5,26 +5,24 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.proxy import adapt_middleware
+from microos._node.lifespans import Lifespans
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.errors import RejectedError
 from microos.event._record import Event
+from microos.event._transient import MessageSubscriber
 from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
 from microos.service._endpoint import Endpoint
 from microos.service._service import Service
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
 from microos.service._types import is_async
-
-if TYPE_CHECKING:
-    from microos._node.lifespans import Lifespans
-    from microos.event._transient import MessageSubscriber
 
 
 class ServiceHost:
@@ -50,9 +48,7 @@ class ServiceHost:
         self._kernel = kernel
         self.lifespans: Lifespans | None = None
         if resources := [each for service in services for each in service._resources]:
-            from microos._node import lifespans  # Many applications have no hooks.
-
-            self.lifespans = lifespans.Lifespans(kernel, resources, application, threads)
+            self.lifespans = Lifespans(kernel, resources, application, threads)
         self._handlers: dict[str, Handler] = {}
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
@@ -116,10 +112,16 @@ class ServiceHost:
         else:
             calls.serve(endpoint.name, handler, is_application=True)
 
+    def message_subscribers(self, services: Sequence[Service]) -> dict[str, MessageSubscriber]:
+        """Return the services' handlers for transient messages, by subscription name."""
+        return {
+            subscription.name: self.subscriber(endpoint)._replace(patterns=subscription.patterns)
+            for service in services
+            for endpoint, subscription in service._subscribers
+        }
+
     def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
         """Return the subscriber for a message or event handler. Calls never reach such handlers."""
-        from microos.event._transient import MessageSubscriber
-
         second = [parameter.kind for parameter in endpoint.parameters[1:]]
         return MessageSubscriber(
             self._handlers[endpoint.name],

@@ -103,9 +103,10 @@ class Databases(Handle):
         router: Router,
         config: Config,
         events: Events,
+        leader_tasks: LeaderTasks,
+        *,
         name: str,
         offer: Callable[[Service], None],
-        sync: Callable[[], Any],
     ) -> None:
         """`name` is this node's name, and `offer` is a callback that starts serving a service."""
         self._kernel = kernel
@@ -116,7 +117,7 @@ class Databases(Handle):
         self._events = events
         self._name = name
         self._offer = offer
-        self._sync = sync
+        self._leader_tasks = leader_tasks
         self._served: dict[str, None] = {}
         self._outboxes: dict[str, Outbox] = {}
 
@@ -296,7 +297,7 @@ class Databases(Handle):
             self._outboxes[store.name] = Outbox(self._events, table, kernel.runtime.entropy)
             kernel.shutdown.on_leave(store.close)
             kernel.engines.add(f"outbox {table.fullname}", store.url, store.probe)
-            LeaderTasks(kernel, self._sync(), [(task, task.function)])
+            self._leader_tasks.add([(task, task.function)])
         return self._outboxes[store.name]
 
     @any_thread

@@ -166,7 +166,9 @@ class ConsumerGroups:
         self.store = store
         self.name = name
         self.publish_dead_letter = publish_dead_letter
-        self.machine = kernel.machines.attach(GroupMachine, self._on_event)
+        self.machine = GroupMachine()
+        kernel.machines.register(self.machine, self._on_event)
+        kernel.machines.audit_trails.append(lambda: self.machine.audit)
         self.consumers: list[GroupConsumer] = []
         self._expired = Counter(
             "microos_events_expired",

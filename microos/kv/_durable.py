@@ -13,7 +13,7 @@ proceed without a turn, or after its turn has expired.
 """
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Annotated
@@ -142,14 +142,18 @@ _decode_changes: Decoder[DurableKeyChanges] = Decoder(DurableKeyChanges)
 
 
 class DurableStore:
-    """Provides a node with access to durable buckets, and serves other nodes' requests."""
+    """Provides a node with access to durable buckets, and serves other nodes' requests.
 
-    def __init__(self, kernel: Kernel) -> None:
+    Args:
+        require_embedded: See `DurableMachine`.
+    """
+
+    def __init__(self, kernel: Kernel, require_embedded: Callable[[str], None]) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._settings = kernel.settings.kv
-        self.machine = DurableMachine()
-        self.declared = kernel.machines.attach(DurableNames)
+        self.machine = DurableMachine(require_embedded)
+        self.declared = DurableNames()
         self._expiry = DurableExpiry(kernel, self.machine)
         self._applied = trio.Event()
         self._recent: deque[tuple[int, bytes, int]] = deque()
@@ -190,6 +194,7 @@ class DurableStore:
             wait=POLL_WAIT,
             authorize=lambda poll: self._require("kv.read", poll.buckets),
         )
+        kernel.machines.register(self.declared)
         kernel.machines.register(self.machine, self._on_event, members_only=True)
         kernel.machines.on_history_replaced(lambda: self._wake_watchers(None))
         kernel.telemetry.metrics.add_source(self._metrics)

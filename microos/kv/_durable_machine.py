@@ -27,6 +27,7 @@ import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.types import SessionId, pack_position, unpack_position
 from microos._security.access import Authorizer
 from microos.errors import LimitError, RemoteProtocolError
@@ -133,8 +134,8 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
     number = KEYS_MACHINE
     name = "durable buckets"
 
-    def __init__(self) -> None:
-        self.require_embedded: Callable[[str], None] = lambda bucket: None
+    def __init__(self, require_embedded: Callable[[str], None] = do_nothing) -> None:
+        self.require_embedded = require_embedded
         """Rejects an untrusted client's request for a bucket that is on an external engine."""
         self.load(_DurableSnapshot())
 

@@ -95,6 +95,10 @@ class StoreGateway:
             WatchKeysRequest: self._watch,
             PollKeysRequest: self._poll,
         }
+
+    def serve(self) -> None:
+        """Accept the clients' requests."""
+        kernel = self._kernel
         for endpoint in dict.fromkeys(ENDPOINTS[kind] for kind in self._handlers):
             # A draining owner keeps its slots until it has handed them over.
             kernel.gateway.serve(endpoint, self._serve, while_draining=True)

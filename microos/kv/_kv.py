@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 import msgspec
 
@@ -18,6 +18,7 @@ from microos.kv._cache import ResultCache
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore, DurableUsage
 from microos.kv._durable_bucket import DurableBucket
+from microos.kv._engine_bucket import BucketEngines
 from microos.kv._handover import INTERNAL_PREFIX
 from microos.kv._losses import DataLoss, DataLossMachine
 from microos.kv._ring_bucket import (
@@ -29,9 +30,6 @@ from microos.kv._ring_bucket import (
 )
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.ring import Ring
-
-if TYPE_CHECKING:
-    from microos.kv._engine_bucket import BucketEngines
 
 T = TypeVar("T")
 

@@ -10,9 +10,8 @@ any change. A loss can therefore go undetected if an owner crashes within a seco
 first key.
 """
 
-from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -22,13 +21,11 @@ from microos._base.types import SessionId
 from microos._cluster.kernel import Kernel
 from microos._security.access import Authorizer
 from microos.errors import MicroosError
+from microos.kv._driver import StoreDriver
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.diagnostics import ReplicasLost
 from microos.ring.ring import SLOTS, ReplicaOwner
-
-if TYPE_CHECKING:
-    from microos.kv._driver import StoreDriver
 
 MACHINE_NUMBER = 10
 
@@ -121,7 +118,7 @@ class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
 class DataLossReporter:
     """Keeps the `DataLossMachine` up to date with this node's observations."""
 
-    def __init__(self, kernel: Kernel, driver: "Callable[[], StoreDriver]") -> None:
+    def __init__(self, kernel: Kernel, driver: StoreDriver) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._driver = driver
@@ -176,7 +173,7 @@ class DataLossReporter:
         if me not in owners or not self._kernel.log.has_leader:
             return
         departed = tuple(owner for owner in holders if owner not in owners)
-        if self._driver().core.replica.store.has_application_data:
+        if self._driver.core.replica.store.has_application_data:
             self._held_at = self._clock.now()
             if me not in holders:
                 await self._submit(UpdateDataHolders((me,), departed))

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -28,6 +27,8 @@ from microos._security.access import on_behalf_of
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import LimitError, MicroosError, UnavailableError
+from microos.kv._bucket import Bucket
+from microos.kv._kv import Kv
 from microos.metrics._traffic import (
     BATCH_AGE_MAX,
     LENGTHS,
@@ -41,10 +42,6 @@ from microos.metrics._traffic import (
     decode_batches,
     start_of,
 )
-
-if TYPE_CHECKING:
-    from microos.kv._bucket import Bucket
-    from microos.kv._kv import Kv
 
 BUCKET = "microos.history"
 
@@ -76,7 +73,7 @@ class _ArchiveWrite:
 class HistoryArchive:
     """Stores and reads the archive on behalf of any node."""
 
-    def __init__(self, kernel: Kernel, kv: Callable[[], Kv]) -> None:
+    def __init__(self, kernel: Kernel, kv: Kv) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._kv = kv
@@ -88,7 +85,7 @@ class HistoryArchive:
 
     @cached_property
     def _bucket(self) -> Bucket[bytes]:
-        return self._kv()._internal_bucket(BUCKET, bytes)
+        return self._kv._internal_bucket(BUCKET, bytes)
 
     async def read(self, period: int, *, is_live: bool, timeout: float) -> dict[int, bytes] | None:
         """Return a period's encoded `ArchivedPoint`s by start time, or None if that fails."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, get_args
+from typing import get_args
 
 import msgspec
 
@@ -32,6 +32,7 @@ from microos._telemetry.span import CANCELLED
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
+from microos.kv._kv import Kv
 from microos.metrics._traffic import (
     ARCHIVED_KINDS,
     HISTORY,
@@ -54,9 +55,6 @@ from microos.metrics._traffic import (
     service_of,
     start_of,
 )
-
-if TYPE_CHECKING:
-    from microos.kv._kv import Kv
 
 NAMES_MAX = 200
 """The maximum number of endpoints to track individually.
@@ -157,7 +155,7 @@ class History(Handle):
         self,
         kernel: Kernel,
         statistics: Callable[[], NodeStatistics],
-        kv: Callable[[], Kv],
+        kv: Kv,
         services: Callable[[], Collection[str]],
     ) -> None:
         """Don't instantiate this class; use `node.history`."""
@@ -280,7 +278,7 @@ class History(Handle):
         self._sampled, self._cpu = now, used
         for kind in KINDS:
             durations = self._kernel.telemetry.metrics._find(f"microos_{kind}_duration_seconds")
-            if durations is None:  # A client creates most features on first use.
+            if durations is None:
                 continue
             recent = durations.take()
             for (*names, outcome, _), found in recent.items():

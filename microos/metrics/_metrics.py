@@ -26,10 +26,10 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
+from microos.kv._kv import Kv
 from microos.metrics._traffic import CHECKPOINT, GATHER, service_of
 
 if TYPE_CHECKING:
-    from microos.kv._kv import Kv
     from microos.metrics._reporter import MetricReporter
     from microos.metrics._reports import ClusterReport, MetricPurpose, SeriesValue
 
@@ -149,7 +149,7 @@ class Metrics(Handle):
         self,
         kernel: Kernel,
         statistics: Callable[[], NodeStatistics],
-        kv: Callable[[], Kv],
+        kv: Kv,
         services: Sequence[str],
     ) -> None:
         """Don't instantiate this class; use `node.metrics`."""

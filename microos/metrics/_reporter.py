@@ -35,6 +35,7 @@ from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.gossip.members import GossipMember
+from microos.kv._kv import Kv
 from microos.metrics._process import ProcessShare, claim_share, merge_by_name, provisional_share
 from microos.metrics._reports import (
     STORED_FACTOR,
@@ -53,7 +54,6 @@ from microos.metrics._reports import (
 from microos.metrics._traffic import CHECKPOINT, GATHER
 
 if TYPE_CHECKING:
-    from microos.kv._kv import Kv
     from microos.metrics._ledger import MetricLedger
 
 CHECKPOINT_TIMEOUT = 1.5
@@ -76,7 +76,7 @@ class MetricReporter:
     def __init__(
         self,
         kernel: Kernel,
-        kv: Callable[[], Kv],
+        kv: Kv,
         services: Sequence[str],
         siblings: Callable[[], Sequence[Kernel] | None],
     ) -> None:
@@ -94,7 +94,7 @@ class MetricReporter:
     def _ledger(self) -> MetricLedger:
         from microos.metrics._ledger import BUCKET, MetricLedger  # Most clients never need it.
 
-        return MetricLedger(self._kernel, self._kv()._internal_bucket(BUCKET, bytes))
+        return MetricLedger(self._kernel, self._kv._internal_bucket(BUCKET, bytes))
 
     # This node's own metrics.
 

@@ -62,7 +62,11 @@ class InventoryRecorder:
         self._is_full = False
         self._force_removed: set[str] = set()
         """The IDs of the force-removed nodes, until the inventory reflects their removal."""
-        inventory.on_change = self._notify
+
+    def start(self) -> None:
+        """Follow the cluster's changes once the node runs."""
+        kernel = self._kernel
+        self._inventory.on_change = self._notify
         kernel.members.on_change(self._notify)
         kernel.telemetry.subscribe(BecameLeader, self._notify)
         kernel.telemetry.subscribe(ConfigurationChanged, self._notify)

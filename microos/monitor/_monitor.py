@@ -31,6 +31,7 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.discovery._discovery import Discovery, nodes_serving
 from microos.discovery._record import services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
+from microos.kv._kv import Kv
 from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
 from microos.monitor._findings import Finding
 from microos.monitor._inventory import Inventory, Outage
@@ -38,7 +39,6 @@ from microos.monitor._usage import ClusterUsage, ResourceUsage, UsageAndSymptoms
 from microos.router._router import Router
 
 if TYPE_CHECKING:
-    from microos.kv._kv import Kv
     from microos.monitor._reachability import ReachabilityProber, ReachabilityReport
 
 CHECKS = "microos.checks"
@@ -219,7 +219,7 @@ class Monitor(Handle):
         router: Router,
         checks: Sequence[BoundCheck],
         engine: Callable[[], FindingSource],
-        kv: Callable[[], Kv],
+        kv: Kv,
     ) -> None:
         self._kernel = kernel
         self._engine = engine

@@ -123,6 +123,10 @@ class ClientEventSender:
         self._is_enabled = trio.Event()
         """Set once the client has turned out not to be a short-lived script."""
         self._observer = OwnEventObserver(kernel, self._add)
+
+    def start(self) -> None:
+        """Send events from when the node starts until it stops."""
+        kernel = self._kernel
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_stop(self._flush)
 

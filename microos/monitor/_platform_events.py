@@ -102,6 +102,10 @@ class PlatformEvents:
         self._paid_until: dict[str, float] = {}
         """When each untrusted machine will have its full burst again."""
         self._ready = OwnEventObserver(kernel, self._add_own).ready
+
+    def start(self) -> None:
+        """Follow the cluster's changes once the node runs, and accept the clients' events."""
+        kernel = self._kernel
         kernel.members.on_change(self._members_changed)
         kernel.calls.serve(REPORT, self._publish_for_client)
         kernel.calls.untrusted_handlers[REPORT] = self._publish_for_client

@@ -5,10 +5,10 @@ doesn't depend on the node's wall clock.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -16,12 +16,10 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._cluster.kernel import Kernel
 from microos.errors import NoQuorumError, RemoteProtocolError
+from microos.kv._kv import Kv
 from microos.log._recent import LogLine, LogQuery, recent
 from microos.monitor._reachability import MISSING_WINDOW
 from microos.router._router import Router
-
-if TYPE_CHECKING:
-    from microos.kv._kv import Kv
 
 ITEMS_MAX = 64
 """The maximum number of symptoms of each kind in a report."""
@@ -77,7 +75,7 @@ class Symptoms(msgspec.Struct, frozen=True):
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
 
 
-def collect_symptoms(kernel: Kernel, router: Router, kv: "Callable[[], Kv]") -> Symptoms:
+def collect_symptoms(kernel: Kernel, router: Router, kv: Kv) -> Symptoms:
     """Return this node's symptoms, without any I/O."""
     clock, group = kernel.runtime.clock, kernel.log.group
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
@@ -85,7 +83,7 @@ def collect_symptoms(kernel: Kernel, router: Router, kv: "Callable[[], Kv]") -> 
     store_memory = 0.0
     if kernel.settings.ring.participate:
         with suppress(NoQuorumError):  # The node hasn't started yet.
-            store = kv().statistics()
+            store = kv.statistics()
             store_memory = store.bytes_kept / store.bytes_max
     return Symptoms(
         tuple(router._open_circuits()[:ITEMS_MAX]),

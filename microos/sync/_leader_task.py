@@ -98,7 +98,8 @@ class ElectionDenied(msgspec.Struct, frozen=True):
 class LeaderTasks:
     """Runs the elections for this node's leader tasks, and starts each task when elected."""
 
-    def __init__(self, kernel: Kernel, sync: Sync, tasks: Sequence[BoundLeaderTask]) -> None:
+    def __init__(self, kernel: Kernel, sync: Sync) -> None:
+        self._tasks = kernel.tasks
         self._sync = sync
         self._access = kernel.access
         self._clock = kernel.runtime.clock
@@ -106,9 +107,11 @@ class LeaderTasks:
         self._stopping = kernel.shutdown.leases.stopping
         self._leases: dict[Lease, None] = {}
         self._stopping.callbacks.append(self._stop)
+
+    def add(self, tasks: Sequence[BoundLeaderTask]) -> None:
+        """Campaign for each task, as soon as the node runs application code."""
         for task, run in tasks:
-            campaign = partial(self._campaign, task, run)
-            kernel.tasks.on_serving(campaign)
+            self._tasks.on_serving(partial(self._campaign, task, run))
 
     def _stop(self) -> None:
         """Make `lease.check()` raise, which is the only way to stop a task running in a thread."""

@@ -182,7 +182,9 @@ class Sync(Handle):
         """Follow the lock state machine. `node` is the name of this node."""
         self._kernel = kernel
         self._node = node
-        self._machine = kernel.machines.attach(LockMachine, self._on_event)
+        self._machine = LockMachine()
+        kernel.machines.register(self._machine, self._on_event)
+        kernel.machines.audit_trails.append(lambda: self._machine.audit)
         self._settings = settings
         self._durations = SpanDurations(
             kernel.telemetry.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."

@@ -26,8 +26,8 @@ from microos._values.times import to_datetime
 from microos.errors import LimitError, UnavailableError, UncertainError
 from microos.service._cron_schedule import CronExpression, CronSchedule
 from microos.service._endpoint import Endpoint
-from microos.sync._leader_task import LeaderTask, LeaderTasks
-from microos.sync._lock import Lease, Sync
+from microos.sync._leader_task import BoundLeaderTask, LeaderTask
+from microos.sync._lock import Lease
 from microos.task._inspector import TaskInspector
 from microos.task._machine import TaskMachine, Verdict
 from microos.task._record import TIME_MAX
@@ -68,17 +68,17 @@ class CronStalled(msgspec.Struct, frozen=True):
     reason: str
 
 
-def start_schedules(
-    inspector: TaskInspector, sync: Sync, declared: Iterable[tuple[Endpoint, CronSchedule]]
-) -> None:
-    """Campaign to run each of the schedules that this node's services declare."""
-    tasks = []
+def schedule_tasks(
+    inspector: TaskInspector, declared: Iterable[tuple[Endpoint, CronSchedule]]
+) -> list[BoundLeaderTask]:
+    """Return a leader task for each schedule, so that one node at a time runs it."""
+    tasks: list[BoundLeaderTask] = []
     for endpoint, each in declared:
         catch_up = min(each.catch_up, TIME_MAX - 1)
         spec = ScheduleSpec(each.expression, each.timezone, each.overlap, catch_up)
         run = _Ticker(inspector, endpoint, spec).run
         tasks.append((LeaderTask(endpoint.name.rpartition(".")[0], endpoint.function, run), run))
-    LeaderTasks(inspector.kernel, sync, tasks)
+    return tasks
 
 
 class _Ticker:

@@ -42,12 +42,12 @@ from microos._telemetry.span import Span, TraceDigest, TraceId, TraceQuery, Trac
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember, MemberState
+from microos.kv._bucket import Bucket
+from microos.kv._kv import Kv
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import TraceSettings
 
 if TYPE_CHECKING:
-    from microos.kv._bucket import Bucket
-    from microos.kv._kv import Kv
     from microos.trace._search import TraceIndex
 
 BUCKET = "microos.traces"
@@ -171,7 +171,7 @@ class Traces(Handle):
     """
 
     def __init__(
-        self, kernel: Kernel, kv: Callable[[], Kv], settings: TraceSettings, name: str, service: str
+        self, kernel: Kernel, kv: Kv, settings: TraceSettings, name: str, service: str
     ) -> None:
         """Don't instantiate this class; use `node.trace`."""
         self._kernel = kernel
@@ -227,7 +227,7 @@ class Traces(Handle):
     @cached_property
     def _bucket(self) -> Bucket[list[Span]]:
         """The stored traces. A client doesn't load the store until it needs this bucket."""
-        return self._kv()._internal_bucket(BUCKET, list[Span], self._ttl)
+        return self._kv._internal_bucket(BUCKET, list[Span], self._ttl)
 
     @cached_property
     def _index(self) -> TraceIndex:

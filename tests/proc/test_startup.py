@@ -27,7 +27,7 @@ with microos.blocking.open(seeds=[sys.argv[2]], client=True, settings=settings) 
     node.wait_ready()
     when_ready = sorted(sys.modules)
     sys.addaudithook(record)
-    node.history._sample()  # It runs periodically, whichever features exist.
+    node.history._sample()  # It runs periodically.
     node.kv.bucket("counts").incr("visits")
     node.kv.bucket("plans", durable=True).put("ann", "free")
     node.event.topic("order.placed").publish("o-1")
@@ -48,10 +48,6 @@ NOT_FOR_CLIENTS = (
     *("_storage.snapshot", "_storage.system", "_storage.wal", "ring.planner"),
     *("raft.autopilot", "raft.bootstrap", "raft.core", "raft.log", "raft.messages"),
 )
-ON_FIRST_USE = (
-    *("auth._auth", "db", "event._events", "event._subscriber", "event._transient", "http"),
-    *("kv._bucket", "kv._driver", "kv._kv", "log._file", "ring.core", "ring.store", "sync._lock"),
-)
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +60,7 @@ def client(single_node: Process) -> Any:
 
 def test_a_connected_client_has_loaded_only_what_it_needs(client: Any) -> None:
     loaded = set(client["when_ready"])
-    unwanted = {f"microos.{name}" for name in (*NOT_FOR_CLIENTS, *ON_FIRST_USE)}
+    unwanted = {f"microos.{name}" for name in (*NOT_FOR_CLIENTS, "http", "log._file")}
     unwanted |= {"asyncio", "cryptography", "encodings.idna", "logging.handlers"}
 
     assert loaded & unwanted == set()

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import TypeVar
 
 from microos._base.callbacks import do_nothing
 from microos._base.scopes import CancelScopes
 from microos._cluster.telemetry import NodeTelemetry
 from microos._security.audit import AuditTrail
 from microos.raft.machine import StateMachine
-
-M = TypeVar("M", bound=StateMachine)
 
 
 class MachineRegistry:
@@ -58,12 +55,6 @@ class MachineRegistry:
             self.members_only[machine.number] = None
         self.all.append(machine)
         self.handlers[machine.number] = on_event
-
-    def attach(self, kind: type[M], on_event: Callable[[object], None] = do_nothing) -> M:
-        """Return the registered state machine of this class, and subscribe to its events."""
-        (machine,) = (each for each in self.all if isinstance(each, kind))
-        self.handlers[machine.number] = on_event
-        return machine
 
     def on_snapshot(self, save: Callable[[], Awaitable[None]]) -> None:
         """Call `save` before each snapshot, to write the files that the state refers to."""
