@@ -39,7 +39,7 @@ print(*operations())
 @pytest.mark.slow
 def test_the_package_runs_from_a_zip_file_of_bytecode(tmp_path: Path) -> None:
     archive = tmp_path / "application.zip"
-    with zipfile.PyZipFile(archive, "w") as contents:
+    with zipfile.PyZipFile(str(archive), "w") as contents:
         contents.writepy(str(PACKAGE))
         for path in (PACKAGE / "http/_console").rglob("*"):
             contents.write(path, path.relative_to(PACKAGE.parent))

@@ -11,7 +11,7 @@ import trio
 import microos
 from microos._base.types import NodeId
 from microos._cluster.consensus.client import group as observer
-from microos._cluster.consensus.feed.protocol import streamer
+from microos._cluster.consensus.feed import streamer
 from microos._cluster.consensus.feed.streamer import StateStreamer
 from microos._cluster.consensus.member import driver
 from microos._cluster.consensus.member.group import MemberGroup
