@@ -44,8 +44,8 @@ NOT_FOR_CLIENTS = (
         "_cluster.consensus.member.group",
         "_cluster.consensus.feed.streamer",
     ),
-    *("_cluster.formation.bootstrap", "_net.local", "monitor._platform_events"),
-    *("_storage.snapshot", "_storage.system", "_storage.wal", "ring.planner"),
+    *("_cluster.formation.bootstrap", "_net.local"),
+    *("_storage.system", "_storage.wal"),
     *("raft.autopilot", "raft.bootstrap", "raft.core", "raft.log", "raft.messages"),
 )
 
