@@ -85,8 +85,39 @@ def table_rows(page: str) -> list[str]:
     return [line for line in text.splitlines() if line.startswith("| ")]
 
 
+def log_event_calls() -> list[tuple[str, set[str]]]:
+    """Return the event name and the field names of each call to `log_event`."""
+    calls = []
+    for path in (ROOT / "microos").rglob("*.py"):
+        text = path.read_text(encoding="utf-8")
+        if "log_event(" not in text:
+            continue
+        for node in ast.walk(ast.parse(text)):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) == "log_event":
+                # A source that varies, as in `f"{source}.internal_error"`, becomes `*`.
+                event = ast.unparse(node.args[2]).replace("f'{source}", "'*").strip("'")
+                calls.append((event, {str(keyword.arg) for keyword in node.keywords}))
+    return calls
+
+
+def test_log_events_that_tests_look_for_exist() -> None:
+    """A test that asserts the absence of a misspelled event could never fail."""
+    wanted = {
+        event
+        for path in (ROOT / "tests").rglob("*.py")
+        for event in re.findall(
+            r'(?:is_logged|logged_fields)\(\s*[\w.]+,\s*"(.+?)"', path.read_text(encoding="utf-8")
+        )
+    }
+
+    assert len(wanted) > 20
+    assert wanted <= {event for event, _ in log_event_calls()}
+
+
 def test_documented_log_events_and_their_fields_exist() -> None:
     fields: dict[str, set[str]] = {}
+    for event, names in log_event_calls():
+        fields.setdefault(event.partition(".")[2], set()).update(names)
     for path in (ROOT / "microos").rglob("*.py"):
         if "_logged_as = " in path.read_text(encoding="utf-8"):
             name = ".".join(path.relative_to(ROOT).with_suffix("").parts)

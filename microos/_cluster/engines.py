@@ -16,13 +16,13 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
-import msgspec
 import trio
 
 from microos._base.urls import redact_url, redact_urls
 from microos._cluster.local_node import LocalNode
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
+from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, SettingsError, UnavailableError
 
 PROBE_INTERVAL = 2.0
@@ -35,25 +35,6 @@ STARTUP_TIMEOUT = 3.0
 """Seconds for which `open` retries an unreachable engine, which may be starting too."""
 
 STARTUP_RETRY_DELAY = 0.25
-
-
-class EngineUnavailable(msgspec.Struct, frozen=True):
-    """An external engine failed its probe."""
-
-    _logged_as = ("error", "engine_unavailable")
-
-    setting: str
-    url: str
-    reason: str
-
-
-class EngineRecovered(msgspec.Struct, frozen=True):
-    """An external engine responds again."""
-
-    _logged_as = ("info", "engine_recovered")
-
-    setting: str
-    url: str
 
 
 @dataclass
@@ -150,10 +131,22 @@ class EngineMonitor:
         engine.problem = "" if error is None else _describe(engine, error)
         if error is not None and not was_down:
             engine.since = self._clock.now()
-            down = EngineUnavailable(engine.setting, engine.url, engine.problem)
-            self._telemetry.emit("node", down)
+            log_event(
+                self._telemetry.emit,
+                "error",
+                "node.engine_unavailable",
+                setting=engine.setting,
+                url=engine.url,
+                reason=engine.problem,
+            )
         elif error is None and was_down:
-            self._telemetry.emit("node", EngineRecovered(engine.setting, engine.url))
+            log_event(
+                self._telemetry.emit,
+                "info",
+                "node.engine_recovered",
+                setting=engine.setting,
+                url=engine.url,
+            )
 
 
 def _describe(engine: _Engine, error: MicroosError) -> str:

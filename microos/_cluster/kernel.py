@@ -27,7 +27,6 @@ from microos._cluster.consensus.machines import MachineRegistry
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.role import RaftRole
-from microos._cluster.diagnostics import NodeOpened
 from microos._cluster.engines import EngineMonitor
 from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder
@@ -50,6 +49,7 @@ from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
 from microos._net.diagnostics import LinkLost
+from microos._telemetry.log_record import log_event
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.diagnostics import BecameLeader
@@ -165,7 +165,14 @@ class Kernel:
         await self.engines.verify()
         log = local.recovered_log
         recovered = await self._role.replay(log) if log is not None else None
-        self.telemetry.emit("node", NodeOpened(self.node_id, self.name, str(local.address)))
+        log_event(
+            self.telemetry.emit,
+            "info",
+            "node.opened",
+            node=self.node_id,
+            name=self.name,
+            address=str(local.address),
+        )
         members.adverts.begin()
         if self.settings.raft.observer:
             members.adverts.set_has_log(False)

@@ -24,12 +24,12 @@ from microos._cluster.admission.credentials import (
     obtain_credentials,
 )
 from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
-from microos._cluster.diagnostics import UserCredentialNotStored
 from microos._cluster.port import bind
 from microos._cluster.runtime import Runtime
 from microos._net.network import StreamListener, UdpSocket
 from microos._security.keyring import Keyring, parse_keys
 from microos._security.user_credential import UserCredential
+from microos._telemetry.log_record import log_event
 from microos.gossip.members import MemberFile
 from microos.settings import Settings
 
@@ -178,7 +178,17 @@ def _load_user_credential(runtime: Runtime) -> UserCredential | None:
         credential.refresh()
         if not credential.is_shared:
             tried = ", ".join(map(str, credential.runtime_directories))
-            runtime.observe("node", UserCredentialNotStored(tried))
+            log_event(
+                runtime.observe,
+                "warning",
+                "node.credential_not_stored",
+                directories=tried,
+                advice=(
+                    "these directories can't be written to, or other users can access them; remove "
+                    "them, set XDG_RUNTIME_DIR to a private directory, or set `data_dir` or "
+                    "MICROOS_SECRET"
+                ),
+            )
     return credential
 
 

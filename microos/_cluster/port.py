@@ -31,10 +31,10 @@ from microos._base.types import (
     parse_address,
     parse_port_range,
 )
-from microos._cluster.diagnostics import AddressGuessed, AwaitingPort, RandomPortChosen
 from microos._cluster.runtime import Runtime
 from microos._net.network import Network, StreamListener, UdpSocket
 from microos._net.system import SystemNetwork, source_address
+from microos._telemetry.log_record import log_event
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings
 
@@ -147,7 +147,18 @@ async def _find_host(
     if is_local and len(resolved) == len(seeds) and not advertise.host:
         return ""
     host = route_to(ANYWHERE) or route_to(interface_addresses())
-    observe("node", AddressGuessed(host or LOOPBACK[bind.host], ", ".join(seeds)))
+    # The cause and a wrong guess each have a warning, which names the right setting.
+    log_event(
+        observe,
+        "info",
+        "node.address_guessed",
+        host=host or LOOPBACK[bind.host],
+        seeds=", ".join(seeds),
+        advice=(
+            "no seed resolved to a routable address in time; if other nodes can't reach this host "
+            "address, set `bind` to one that they can"
+        ),
+    )
     return host
 
 
@@ -194,7 +205,7 @@ async def bind(
     clock, (configured, _) = runtime.clock, settings._port_ranges()
     bound = await _bind_free_port(runtime, settings, needs_port=needs_port)
     if bound is None and runtime.is_worker:
-        runtime.observe("node", AwaitingPort(str(configured)))
+        log_event(runtime.observe, "info", "node.awaiting_port", bind=str(configured))
         deadline = clock.now() + PORT_TIMEOUT
         while bound is None and clock.now() < deadline:
             await clock.sleep_until(clock.now() + PORT_POLL_INTERVAL)
@@ -227,7 +238,7 @@ async def _bind_free_port(
         bound = listener.address
         if configured.first and not port:
             reason = f"{configured} is in use, but a client without services needs no fixed port"
-            runtime.observe("node", RandomPortChosen(bound.port, reason))
+            log_event(runtime.observe, "info", "node.random_port", port=bound.port, reason=reason)
         public_port = advertised.first + port - configured.first if port else bound.port
         return listener, udp, Address(advertised.host or bound.host, public_port)
     return None

@@ -17,12 +17,12 @@ import trio
 from microos._base.clock import next_second
 from microos._cluster.consensus.client.group import ClientGroup
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.diagnostics import AwaitingData, DiskFull, DiskWritable, NodeNotReady
+from microos._cluster.diagnostics import DiskFull, DiskWritable
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.membership.seeds import SeedsUnresolved
 from microos._cluster.telemetry import NodeTelemetry
+from microos._telemetry.log_record import log_event
 from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE
 
@@ -153,7 +153,7 @@ class NodeReadiness:
         while reason := self.missing_data():
             if self._clock.now() >= report_at and self._members.health.phase == "ready":
                 report_at = self._clock.now() + LOG_WAITING_AFTER
-                self._telemetry.emit("node", AwaitingData(reason))
+                log_event(self._telemetry.emit, "info", "node.awaiting_data", reason=reason)
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     async def log_waiting(self) -> None:
@@ -169,14 +169,16 @@ class NodeReadiness:
                 healthy_at = now
                 logged.clear()
                 if unresolved and not is_dns_reported:
-                    self._telemetry.emit("node", SeedsUnresolved(unresolved))
+                    log_event(
+                        self._telemetry.emit, "warning", "node.seeds_unresolved", problem=unresolved
+                    )
                     is_dns_reported = True
             elif self.unreachable and self.unreachable in reason:
                 continue  # It has been logged, and the rest of the reason is only a symptom.
             elif reason not in logged and self.storage == "ok":  # Storage has its own events.
                 has_problem = not self._log.caught_up.is_set() and self._seed_problems()
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
-                    self._telemetry.emit("node", NodeNotReady(reason))
+                    log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
                     logged.append(reason)
                     is_dns_reported |= bool(unresolved)
 

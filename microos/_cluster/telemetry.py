@@ -6,11 +6,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from traceback import format_exception
 from typing import Any, TypeVar
 
-from microos._cluster.diagnostics import InternalError
 from microos._cluster.local_node import LocalNode
 from microos._cluster.statistics import QueueStatistics
 from microos._cluster.tasks import NodeTasks
 from microos._telemetry.durations import SpanDurations
+from microos._telemetry.log_record import log_event
 from microos._telemetry.metric_registry import MetricFamily, Registry
 from microos._telemetry.span_recorder import SpanRecorder
 
@@ -66,7 +66,12 @@ class NodeTelemetry:
             self._tasks.spawn(crash)
             return
         self._runtime.counters["internal_errors"] += 1
-        self._runtime.observe(source, InternalError("".join(format_exception(error))))
+        log_event(
+            self._runtime.observe,
+            "error",
+            f"{source}.internal_error",
+            traceback="".join(format_exception(error)),
+        )
 
     def add_cluster_metrics(self, name: str, collect: ClusterCollector) -> None:
         """Add metrics that describe the whole cluster, such as consumer lag, to `/metrics/cluster`.

@@ -27,7 +27,6 @@ from microos._base.types import (
 from microos._cluster.admission.credentials import admission_tls
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.data_path.paths import DataPaths
-from microos._cluster.diagnostics import OtherClusterRejected
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.tasks import NodeTasks
@@ -47,6 +46,7 @@ from microos._net.links import LinkManager
 from microos._net.network import TlsSessionFactory
 from microos._net.wire import Channel
 from microos._security.access import Authorizer
+from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
@@ -255,8 +255,15 @@ class NodeTransport:
         address = str(hello.address)
         self._other_clusters[theirs] = self._clock.now(), f"{hello.name} ({address})"
         if is_new:
-            diagnostic = OtherClusterRejected(ours.hex(), theirs.hex(), hello.name, address)
-            self._telemetry.emit("node", diagnostic)
+            log_event(
+                self._telemetry.emit,
+                "warning",
+                "node.other_cluster",
+                ours=ours.hex(),
+                theirs=theirs.hex(),
+                name=hello.name,
+                address=address,
+            )
         return "other_cluster"
 
     def _is_unreachable_from(self, peer: Address) -> bool:

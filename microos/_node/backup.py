@@ -29,6 +29,7 @@ from microos._base.codec import Decoder, encode
 from microos._cluster.kernel import Kernel
 from microos._security.keyring import DecryptionError, Keyring
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
+from microos._telemetry.log_record import log_event
 from microos.auth import _machine as accounts
 from microos.auth._rejections import RejectionAuditor
 from microos.config import _machine as config
@@ -86,20 +87,6 @@ class EventFile(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
 
 
-class BackupIncomplete(msgspec.Struct, frozen=True):
-    """A stale backup was taken on an observer, so it lacks the durable buckets."""
-
-    _logged_as = ("warning", "backup_incomplete")
-
-    missing_buckets: tuple[str, ...]
-
-
-class BackupLacksTasks(msgspec.Struct, frozen=True):
-    """A backup was taken on an observer, which doesn't store tasks and delayed events."""
-
-    _logged_as = ("warning", "backup_lacks_tasks")
-
-
 _decode_header: Decoder[BackupHeader] = Decoder(BackupHeader)
 _decode_file: Decoder[EventFile] = Decoder(EventFile)
 
@@ -127,7 +114,12 @@ async def backup(
         empty = CompositeMachine(epoch, (durable_machine.DurableMachine(), buckets))
         state += empty.snapshot_only(BUCKET_MACHINES)
     elif not has_log and stale:  # Last resort if every Raft log replica has been lost.
-        node.telemetry.emit("node", BackupIncomplete(tuple(sorted(buckets.names))))
+        log_event(
+            node.telemetry.emit,
+            "warning",
+            "node.backup_incomplete",
+            missing_buckets=tuple(sorted(buckets.names)),
+        )
     elif not has_log:
         raise UnavailableError(
             f"node {node.name!r} is an observer and doesn't store durable buckets; back up a voter "
@@ -135,7 +127,7 @@ async def backup(
         )
     if not has_log:
         # An observer can't tell whether there are tasks. A restore leaves them as they are.
-        node.telemetry.emit("node", BackupLacksTasks())
+        log_event(node.telemetry.emit, "warning", "node.backup_lacks_tasks")
     chunks = [encode(BackupHeader(epoch, len(state))), *state]
     size = sum(map(len, chunks))
     if events is not None:

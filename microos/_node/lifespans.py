@@ -15,7 +15,6 @@ from inspect import isasyncgenfunction
 from traceback import format_exception
 from typing import Any
 
-import msgspec
 import trio
 
 from microos._base import limits
@@ -24,7 +23,7 @@ from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._execution.current_node import hosting_node
 from microos._execution.portal.proxy import handle_of
-from microos._telemetry.log_record import safe_str
+from microos._telemetry.log_record import log_event, safe_str
 from microos.errors import UnavailableError
 from microos.rpc.messages import HandlerResponse
 from microos.service._current import Resource
@@ -32,16 +31,6 @@ from microos.service._serving import HandlerRunner
 
 SHUTDOWN_TIMEOUT_MIN = 5.0
 """Seconds that each hook gets to finish, even if the drain has used up the grace period."""
-
-
-class LifespanFailed(msgspec.Struct, frozen=True):
-    """A lifespan hook raised an exception after its `yield`, or didn't finish in time."""
-
-    _logged_as = ("error", "lifespan_failed")
-
-    hook: str
-    reason: str
-    traceback: str
 
 
 class Lifespans:
@@ -170,5 +159,11 @@ class _RunningHook:
             raise self._error
 
     def _report(self, reason: str, traceback: str) -> None:
-        failure = LifespanFailed(self._resource._name, reason, traceback)
-        self._kernel.runtime.observe("service", failure)
+        log_event(
+            self._kernel.runtime.observe,
+            "error",
+            "service.lifespan_failed",
+            hook=self._resource._name,
+            reason=reason,
+            traceback=traceback,
+        )

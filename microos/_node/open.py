@@ -32,7 +32,6 @@ from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.types import DEFAULT_NODE, Address
 from microos._cluster.admission.credentials import FILE, OpenKeyStore
 from microos._cluster.consensus.disk.files import read_member_file
-from microos._cluster.diagnostics import NoLocalSocket
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
 from microos._cluster.port import avoid_seed_port, choose_host
@@ -46,7 +45,7 @@ from microos._node.node import AdapterFactory, Node, same_loop_adapter
 from microos._security.access import POLICY_LOAD_TIMEOUT
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.identity import identify
-from microos._telemetry.log_record import DiagnosticConverter
+from microos._telemetry.log_record import DiagnosticConverter, log_event
 from microos._telemetry.metric_registry import MetricFamily, registry
 from microos._telemetry.span_recorder import recorders
 from microos.errors import (
@@ -108,6 +107,7 @@ def open(
         middleware: Functions that wrap calls, attempts and handlers, outermost first. Decorate one
             with `microos.middleware` to restrict it to specific stages.
         observe: A callback, invoked as `observe(source, event)` for every diagnostic event.
+            A plain log line arrives as a record with the attributes `level`, `event` and `fields`.
             By default, events that are relevant to operators are sent to the standard library
             logger `microos`. If the callback raises, the node logs the error once, counts it under
             `observe.failures` in `statistics()`, and carries on.
@@ -513,7 +513,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
         try:
             return LocalListener(settings.cluster, str(address), settings.data_dir)
         except OSError as error:  # The socket is optional, so start the node without it.
-            runtime.observe("node", NoLocalSocket(str(error)))
+            log_event(runtime.observe, "info", "node.no_local_socket", reason=str(error))
             return None
 
     service = services[0].name if services else ""

@@ -2,16 +2,20 @@
 
     gossip.joined node=3f… name=b address=127.0.0.1:7947
 
-A diagnostic event is logged only if its class declares `_logged_as = (level, event_name)`. The
-event name is declared explicitly so that renaming the class doesn't break operators' log searches.
-If the severity depends on the event's fields, a `_log_level` property returns the actual level, or
-None to suppress the record.
+To log a line, call `log_event`. A class is only needed for an event that a core emits, or that
+other code acts on.
+
+Such an event is logged only if its class declares `_logged_as = (level, event_name)`. The event
+name is declared explicitly so that renaming the class doesn't break operators' log searches. If the
+severity depends on the event's fields, a `_log_level` property returns the actual level, or None to
+suppress the record.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -52,8 +56,36 @@ def record(level: str, event: str, fields: dict[str, Any]) -> LogRecord:
     return LogRecord(level, event, {key: _to_primitive(value) for key, value in fields.items()})
 
 
+def log_event(
+    observe: Callable[[str, LogRecord], None],
+    level: Literal["info", "warning", "error"],
+    event: str,
+    /,
+    **fields: object,
+) -> None:
+    """Log a line by passing its record to a node's observer.
+
+    Args:
+        observe: Receives the event's source and the record.
+        level: The record's level.
+        event: The event name, in the form `source.what_happened`.
+        fields: The values to log, in order. The node replaces the IDs of members with their names.
+    """
+    source = event.partition(".")[0]
+    observe(source, record(level, event, fields))
+
+
+def kind_of(event: object) -> str:
+    """Return what distinguishes a diagnostic event from the others of its source."""
+    if isinstance(event, LogRecord):
+        return event.event.partition(".")[2]
+    return type(event).__name__
+
+
 def record_of(source: str, event: object) -> LogRecord | None:
     """Return the log record for a diagnostic event, or None if it isn't logged."""
+    if isinstance(event, LogRecord):
+        return event
     logged_as = getattr(event, "_logged_as", None)
     if logged_as is None or not isinstance(event, msgspec.Struct):
         return None

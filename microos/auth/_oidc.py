@@ -19,13 +19,13 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-import msgspec
 import trio
 
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS
 from microos._cluster.kernel import Kernel
 from microos._security.access import LEEWAY, Identity
+from microos._telemetry.log_record import log_event
 from microos.auth import _oidc_discovery as discovery
 from microos.auth._oidc_claims import ClaimMapper
 from microos.auth._rejections import RejectionAuditor
@@ -43,25 +43,6 @@ COOLDOWN = 5.0
 
 STALE_KEYS_TTL = 24 * 3600.0
 """Seconds for which cached keys remain in use while the provider is unreachable."""
-
-
-class ProviderUnreachable(msgspec.Struct, frozen=True):
-    """The provider's keys couldn't be downloaded. The node will retry."""
-
-    _logged_as = ("warning", "provider_unreachable")
-
-    issuer: str
-    reason: str
-    cached_keys: int
-
-
-class ProviderKeysLoaded(msgspec.Struct, frozen=True):
-    """The provider's keys have changed, or the provider is reachable again."""
-
-    _logged_as = ("info", "provider_keys")
-
-    issuer: str
-    key_ids: list[str]
 
 
 class UnknownProviderKeyError(UnauthorizedError):
@@ -210,15 +191,27 @@ class ExternalProvider:
             self._failure = str(error)
             is_too_stale = self._clock.now() > self._downloaded_at + STALE_KEYS_TTL
             if (is_too_stale and self._replace_keys(())) or self._failure != previous_failure:
-                event = ProviderUnreachable(issuer, self._failure, len(self._keys))
-                self._telemetry.emit("auth", event)
+                log_event(
+                    self._telemetry.emit,
+                    "warning",
+                    "auth.provider_unreachable",
+                    issuer=issuer,
+                    reason=self._failure,
+                    cached_keys=len(self._keys),
+                )
                 self._rejections.record("fetch provider keys", issuer, self._failure)
         else:
             self.metadata, self._failure = found.metadata, ""
             self._downloaded_at = self._clock.now()
             if self._replace_keys(found.keys) or previous_failure:
                 key_ids = [key.kid or "" for key in found.keys]
-                self._telemetry.emit("auth", ProviderKeysLoaded(issuer, key_ids))
+                log_event(
+                    self._telemetry.emit,
+                    "info",
+                    "auth.provider_keys",
+                    issuer=issuer,
+                    key_ids=key_ids,
+                )
 
     def _replace_keys(self, keys: tuple[Any, ...]) -> bool:
         """Switch to a new set of keys, and return whether it differs from the previous one."""

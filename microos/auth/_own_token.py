@@ -14,11 +14,11 @@ from collections import deque
 from contextlib import suppress
 from math import inf
 
-import msgspec
 import trio
 
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity, acts_for_itself
+from microos._telemetry.log_record import log_event
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._messages import AccountCredentials, IssueRequest
@@ -34,15 +34,6 @@ RETRY_DELAY = 5.0
 
 REPLACEMENT_WAIT = 2.0
 """Seconds that a denied call waits for a new token."""
-
-
-class ServiceTokenUnavailable(msgspec.Struct, frozen=True):
-    """The service account couldn't obtain a token. The node will retry."""
-
-    _logged_as = ("warning", "no_token")
-
-    account: str
-    reason: str
 
 
 class ServiceToken:
@@ -94,7 +85,13 @@ class ServiceToken:
                     self._access.own = None
                 account = self._settings.client_id
                 self._access.token_error = _describe_failure(account, str(error))
-                self._kernel.telemetry.emit("auth", ServiceTokenUnavailable(account, str(error)))
+                log_event(
+                    self._kernel.telemetry.emit,
+                    "warning",
+                    "auth.no_token",
+                    account=account,
+                    reason=str(error),
+                )
             self._access.wait_for_token = None
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + delay):

@@ -13,13 +13,13 @@ from hashlib import sha256
 from math import inf
 from typing import Any, TypeVar
 
-import msgspec
 import trio
 
 from microos._base.types import registered_id
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, actor
 from microos._security.web_request import current_sender, follow_django_requests
+from microos._telemetry.log_record import log_event
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import VIA, GuessLimiter, MachineGuessLimiter
 from microos.auth._log import AuthLog
@@ -36,29 +36,6 @@ PROXY_WARNING_INTERVAL = 60.0
 """Seconds between warnings about an untrusted proxy, because anyone can provoke them."""
 
 T = TypeVar("T")
-
-
-class AuthenticationFailed(msgspec.Struct, frozen=True):
-    """A login or token request used the wrong password or client secret."""
-
-    _logged_as = ("warning", "wrong_secret")
-
-    account: str
-    """The account's name, or an empty string if there is no such account.
-
-    Unknown names aren't logged, because they may be passwords typed into the wrong field.
-    """
-    client: str | None
-    """The client's IP address or other identifier, if it is known."""
-
-
-class LoginProxyUntrusted(msgspec.Struct, frozen=True):
-    """A login came through a proxy that isn't in `http.trusted_proxies`."""
-
-    _logged_as = ("warning", "untrusted_proxy")
-
-    address: str
-    advice: str = "if this is your proxy, add it to the setting http.trusted_proxies"
 
 
 class SecretChecker:
@@ -83,7 +60,13 @@ class SecretChecker:
         now = self._clock.now()
         if sender.is_unknown_proxy(proxies) and now >= self._warned_at + PROXY_WARNING_INTERVAL:
             self._warned_at = now
-            self._kernel.telemetry.emit("auth", LoginProxyUntrusted(sender.peer))
+            log_event(
+                self._kernel.telemetry.emit,
+                "warning",
+                "auth.untrusted_proxy",
+                address=sender.peer,
+                advice="if this is your proxy, add it to the setting http.trusted_proxies",
+            )
         if sender.hides_client(proxies):
             # Charging the proxy would let one stranger use up the attempts of every customer.
             return None
@@ -128,7 +111,14 @@ class SecretChecker:
             matches = await self._verify(name, secret, account, address, machine)
         if account is None or not matches:
             known = name if name in self._log.machine.accounts else ""
-            self._kernel.telemetry.emit("auth", AuthenticationFailed(known, address))
+            # An unknown name isn't logged, because it may be a password typed into the wrong field.
+            log_event(
+                self._kernel.telemetry.emit,
+                "warning",
+                "auth.wrong_secret",
+                account=known,
+                client=address,
+            )
             raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
         if credentials.device:
             self._guesses.record_success(name, device)

@@ -18,6 +18,7 @@ from microos._base.urls import redact_url
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._execution.watch import Watch, WatchRegistry
+from microos._telemetry.log_record import log_event
 from microos._values import UNTYPED, Codec
 from microos.config._documents import ClusterDocuments
 from microos.config._layers import (
@@ -38,23 +39,6 @@ T = TypeVar("T")
 
 FILE_INTERVAL = 0.5
 """Seconds between polls of a config file."""
-
-
-class ConfigSourceFailed(msgspec.Struct, frozen=True):
-    """A config source couldn't be read, so its last valid documents remain in effect."""
-
-    _logged_as = ("warning", "source_failed")
-
-    source: str
-    reason: str
-
-
-class ConfigSourceRecovered(msgspec.Struct, frozen=True):
-    """A config source that previously failed has been read successfully."""
-
-    _logged_as = ("info", "source_recovered")
-
-    source: str
 
 
 class ConfigResolver:
@@ -240,13 +224,24 @@ class ConfigResolver:
                 self._source_failed(source, describe_error(error))
             else:
                 if source.error:
-                    self._kernel.runtime.observe("config", ConfigSourceRecovered(source.name))
+                    log_event(
+                        self._kernel.runtime.observe,
+                        "info",
+                        "config.source_recovered",
+                        source=source.name,
+                    )
                 self._notify(source.replace(documents, self._clock.now()))
             await self._clock.sleep_until(self._clock.now() + interval)
 
     def _source_failed(self, source: LocalSource, reason: str) -> None:
         if source.error != reason:
-            self._kernel.runtime.observe("config", ConfigSourceFailed(source.name, reason))
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "config.source_failed",
+                source=source.name,
+                reason=reason,
+            )
         source.error = reason
 
     # Watches.

@@ -29,6 +29,7 @@ from microos._execution.handle import (
 )
 from microos._execution.watch import Watch
 from microos._security.access import on_behalf_of
+from microos._telemetry.log_record import log_event
 from microos._values import Codec, InvalidValueError, storage_codec_of
 from microos.config._access import document_resource
 from microos.config._documents import TIMEOUT
@@ -66,15 +67,6 @@ class ConfigErrorDetail(msgspec.Struct, frozen=True):
     """The path of the invalid field."""
     message: str
     """A description of why the field is invalid."""
-
-
-class ConfigValueRejected(msgspec.Struct, frozen=True):
-    """A config value doesn't match its declared type, so the last valid value remains in effect."""
-
-    _logged_as = ("warning", "value_ignored")
-
-    path: str
-    reason: str
 
 
 class _ValueSnapshot(msgspec.Struct, frozen=True):
@@ -181,7 +173,13 @@ class ConfigValue(Handle, Generic[T]):
             reason, before = str(error.__cause__), self._last_error
             self._last_error = reason
             if reason != before:
-                self._kernel.runtime.observe("config", ConfigValueRejected(self._path, reason))
+                log_event(
+                    self._kernel.runtime.observe,
+                    "warning",
+                    "config.value_ignored",
+                    path=self._path,
+                    reason=reason,
+                )
             return self._typed(msgspec.msgpack.decode(self._valid))
         self._valid, self._last_error = encode_in_order(plain), ""
         return value

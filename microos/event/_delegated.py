@@ -20,6 +20,7 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._cluster.kernel import Kernel
+from microos._telemetry.log_record import log_event
 from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
@@ -33,7 +34,6 @@ from microos.event._topic import (
     rejecting_invalid_topics,
     require_read,
 )
-from microos.event._transient import MessageFailed
 
 
 class GroupInfo(msgspec.Struct, frozen=True):
@@ -131,7 +131,14 @@ class DelegatedOperations:
         position = await self._dead_letters.query(request, self._clock.now() + READ_WAIT)
         if not position:
             problem = f"event {stored.position:x} expired before it could be dead-lettered"
-            self._kernel.runtime.observe("messages", MessageFailed(group, topic, problem))
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "messages.message_failed",
+                subscriber=group,
+                topic=topic,
+                error=problem,
+            )
         return position
 
     def _authorize_dead_letter(self, request: _DeadLetterRequest) -> None:

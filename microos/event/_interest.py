@@ -49,6 +49,7 @@ from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import health_of
 from microos._security.access import on_behalf_of
+from microos._telemetry.log_record import log_event
 from microos.discovery._record import Subscription
 from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.event._pattern_index import PatternIndex
@@ -139,15 +140,6 @@ class InterestAck(msgspec.Struct, frozen=True, array_like=True):
 
 _decode_update: Decoder[InterestUpdate] = Decoder(InterestUpdate)
 _decode_ack: Decoder[InterestAck] = Decoder(InterestAck)
-
-
-class SubscriptionsRejected(msgspec.Struct, frozen=True):
-    """A publisher ignores some of this node's subscriptions, and won't send them messages."""
-
-    _logged_as = ("warning", "subscriptions_rejected")
-
-    publisher: str
-    reason: str
 
 
 class SubscriptionTarget(NamedTuple):
@@ -696,7 +688,13 @@ class SubscriptionDirectory:
                 "machines"
             )
             name = self._kernel.calls.name_of(peer.id.node_id)
-            self._kernel.runtime.observe("messages", SubscriptionsRejected(name, reason))
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "messages.subscriptions_rejected",
+                publisher=name,
+                reason=reason,
+            )
         if update.added:
             peer.is_full = ack.status is InterestStatus.FULL
         if update.wants_introductions:

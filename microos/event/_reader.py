@@ -11,6 +11,7 @@ from microos._cluster.kernel import Kernel
 from microos._execution.handle import in_caller, in_node, in_node_now
 from microos._execution.iterator import ClosableIterator, Release
 from microos._security.access import actor
+from microos._telemetry.log_record import log_event
 from microos._values import Codec
 from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.event._chunk import EventFilter
@@ -32,7 +33,6 @@ from microos.event._topic import (
     may_read,
     require_read,
 )
-from microos.event._transient import MessageFailed
 
 T = TypeVar("T")
 
@@ -133,7 +133,14 @@ class StoreReads:
 
     def report_failure(self, topic: str, reason: str) -> None:
         """Log an event that a subscription has to skip."""
-        self._kernel.runtime.observe("messages", MessageFailed("node.event", topic, reason))
+        log_event(
+            self._kernel.runtime.observe,
+            "warning",
+            "messages.message_failed",
+            subscriber="node.event",
+            topic=topic,
+            error=reason,
+        )
 
 
 class EventReader(ClosableIterator[Event[T]]):

@@ -36,6 +36,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import names_of
+from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._chunk import EventChunk
 from microos.event._chunk_store import ChunkStore
@@ -103,20 +104,6 @@ class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
         """Return whether the node holds the chunk with these bounds."""
         index = bisect_left(self.lacking, first)
         return last <= self.last and self.lacking[index : index + 1] != (first,)
-
-
-class EventsUnavailable(msgspec.Struct, frozen=True):
-    """No reachable node stores some of the retained events, so this node proceeds without them."""
-
-    _logged_as = ("warning", "events_unavailable")
-
-    chunks: int
-    size: int
-    """The total size of the chunks in bytes."""
-    advice: str = (
-        "no reachable node holds a replica of these events; restart the nodes that stored them "
-        "using the original data directories, or restore from a backup"
-    )
 
 
 _decode_inventory: Decoder[ChunkInventory] = Decoder(ChunkInventory)
@@ -241,7 +228,17 @@ class ChunkReplication:
         files = {closed.file for closed in missing}
         if not files <= self._unavailable:
             size = sum(closed.size for closed in missing)
-            self._kernel.telemetry.emit("event", EventsUnavailable(len(missing), size))
+            log_event(
+                self._kernel.telemetry.emit,
+                "warning",
+                "event.events_unavailable",
+                chunks=len(missing),
+                size=size,
+                advice=(
+                    "no reachable node holds a replica of these events; restart the nodes that "
+                    "stored them using the original data directories, or restore from a backup"
+                ),
+            )
         self._unavailable = files
 
     async def _request_inventories(self, nodes: Sequence[NodeId]) -> dict[NodeId, ChunkInventory]:

@@ -44,6 +44,7 @@ from microos._cluster.calls.incoming import NO_METADATA, IncomingCall
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.activity import Activity
+from microos._telemetry.log_record import log_event
 from microos._telemetry.metric import Counter
 from microos._telemetry.span import EVENT_ID
 from microos.errors import (
@@ -86,7 +87,7 @@ from microos.event._topic import (
     may_read,
     require_read,
 )
-from microos.event._transient import MessageFailed, MessageSubscriber
+from microos.event._transient import MessageSubscriber
 from microos.raft.composite import MachineRestored
 from microos.rpc.messages import JSON
 
@@ -110,40 +111,6 @@ PROBE_INTERVAL = 5.0
 
 PROBE_TIMEOUT = 5.0
 """Seconds allowed for reading the newest events before this node releases its partitions."""
-
-
-class ConsumersStalled(msgspec.Struct, frozen=True):
-    """This node can't read new events, so its consumers leave their groups until it recovers."""
-
-    _logged_as = ("warning", "consumers_stalled")
-
-    reason: str
-
-
-class ConsumersResumed(msgspec.Struct, frozen=True):
-    """This node can read new events again, so its consumers rejoin their groups."""
-
-    _logged_as = ("info", "consumers_resumed")
-
-
-class EventsExpired(msgspec.Struct, frozen=True):
-    """The retention policy removed events before a consumer group had handled them."""
-
-    _logged_as = ("warning", "events_expired")
-
-    group: str
-    count: int
-    advice: str
-
-
-class GroupCreated(msgspec.Struct, frozen=True):
-    """This node created a consumer group."""
-
-    _logged_as = ("info", "group_created")
-
-    group: str
-    backlog: int
-    """The group's initial lag: the number of retained events that it has yet to handle."""
 
 
 class ConsumerGroups:
@@ -205,12 +172,12 @@ class ConsumerGroups:
             if not any(consumer.core for consumer in self.consumers):
                 continue
             if reason := await self._probe():
-                observe("event", ConsumersStalled(reason))
+                log_event(observe, "warning", "event.consumers_stalled", reason=reason)
                 for consumer in self.consumers:
                     consumer.stall()
                 while await self._probe():
                     pass
-                observe("event", ConsumersResumed())
+                log_event(observe, "info", "event.consumers_resumed")
             for consumer in self.consumers:
                 consumer.resume()
 
@@ -256,7 +223,14 @@ class ConsumerGroups:
     def report_expired(self, group: str, count: int, advice: str) -> None:
         """Count and log events that were removed before a group had handled them."""
         self._expired.labels(group).inc(count)
-        self.kernel.runtime.observe("event", EventsExpired(group, count, advice))
+        log_event(
+            self.kernel.runtime.observe,
+            "warning",
+            "event.events_expired",
+            group=group,
+            count=count,
+            advice=advice,
+        )
 
     def add(self, consumer: GroupConsumer) -> None:
         """Register a new consumer, which joins its group when the node starts.
@@ -506,7 +480,13 @@ class GroupConsumer:
             if page.position <= after:
                 break
             after = page.position
-        self._kernel.runtime.observe("event", GroupCreated(self.declared.group, backlog))
+        log_event(
+            self._kernel.runtime.observe,
+            "info",
+            "event.group_created",
+            group=self.declared.group,
+            backlog=backlog,
+        )
 
     async def _work(self, core: ConsumerCore, session: NodeSession, workers: TaskPool) -> None:
         """Dispatch events until the consumer must leave and has released all its partitions."""
@@ -849,8 +829,14 @@ class GroupConsumer:
         self._progressed.unpark_all()
 
     def _report_failure(self, topic: str, reason: str) -> None:
-        diagnostic = MessageFailed(self.declared.name, topic, reason)
-        self._kernel.runtime.observe("messages", diagnostic)
+        log_event(
+            self._kernel.runtime.observe,
+            "warning",
+            "messages.message_failed",
+            subscriber=self.declared.name,
+            topic=topic,
+            error=reason,
+        )
 
 
 def worker_pool(nursery: trio.Nursery) -> TaskPool:

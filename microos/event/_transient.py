@@ -45,6 +45,7 @@ from microos._execution.handle import in_caller, in_node, in_node_now
 from microos._execution.iterator import ClosableIterator, Release
 from microos._security.access import on_behalf_of
 from microos._telemetry.durations import SpanDurations
+from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import is_in_trace
 from microos._values import InvalidValueError, codec_of
 from microos.discovery._discovery import Discovery
@@ -141,16 +142,6 @@ class Message(msgspec.Struct, Generic[T], frozen=True):
     """The topic that the message was published to."""
     value: T
     """The decoded payload."""
-
-
-class MessageFailed(msgspec.Struct, frozen=True):
-    """A subscriber on this node rejected a message or failed to handle it."""
-
-    _logged_as = ("warning", "message_failed")
-
-    subscriber: str
-    topic: str
-    error: str
 
 
 class MessageSubscriber(NamedTuple):
@@ -625,8 +616,14 @@ class MessageBus:
 
     def failed(self, envelope: MessageEnvelope, reason: str) -> None:
         """Log a message that wasn't handled."""
-        diagnostic = MessageFailed(envelope.subscription, envelope.topic, reason)
-        self._kernel.runtime.observe("messages", diagnostic)
+        log_event(
+            self._kernel.runtime.observe,
+            "warning",
+            "messages.message_failed",
+            subscriber=envelope.subscription,
+            topic=envelope.topic,
+            error=reason,
+        )
 
     # Subscribing.
 

@@ -34,6 +34,7 @@ from microos._admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._base.codec import DECODE_ERRORS
 from microos._node.node import Node
 from microos._security.access import Actor
+from microos._telemetry.log_record import log_event
 from microos.errors import ConflictError, RejectedError
 from microos.http import _events as cloudevents
 from microos.http._guard import check_scope
@@ -99,17 +100,6 @@ def bindings() -> list[HttpBinding]:
     return sorted(exposed, key=lambda binding: binding.path)
 
 
-class HttpChangeAuthorized(msgspec.Struct, frozen=True):
-    """An account was authorized to make a change over HTTP."""
-
-    _logged_as = ("info", "change_allowed")
-
-    account: str
-    command: str
-    """The equivalent `microos` command."""
-    target: str
-
-
 class ApiRequest(NamedTuple):
     """An authenticated API request."""
 
@@ -152,8 +142,14 @@ class HttpCaller(AdminCaller):
         # Service calls aren't written to the audit log, because their traces already record the
         # calling account.
         if who.identity is not None and operation.is_mutation and operation.resource != "call":
-            change = HttpChangeAuthorized(who.identity.name, operation.resource, self.path)
-            self.node._kernel.telemetry.emit("auth", change)
+            log_event(
+                self.node._kernel.telemetry.emit,
+                "info",
+                "auth.change_allowed",
+                account=who.identity.name,
+                command=operation.resource,
+                target=self.path,
+            )
         return who
 
     def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:

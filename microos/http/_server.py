@@ -15,12 +15,12 @@ import threading
 from functools import partial
 from typing import Any, Literal
 
-import msgspec
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from microos._base.networks import client_of
 from microos._base.types import Address
+from microos._telemetry.log_record import log_event
 from microos.errors import UnavailableError
 from microos.http._application import create_app
 from microos.http._clients import log_sparingly
@@ -50,15 +50,6 @@ _logger = logging.getLogger("uvicorn.error.connection")
 _logger.setLevel(logging.ERROR)
 
 
-class ConnectionsCrowded(msgspec.Struct, frozen=True):
-    """The server is at its connection limit, and is closing connections of its busiest client."""
-
-    _logged_as = ("warning", "crowded")
-
-    client: str
-    limit: int
-
-
 class ConnectionTable:
     """A server's open connections, grouped by client and ordered by age.
 
@@ -81,7 +72,7 @@ class ConnectionTable:
         if self._count < limit:
             return True
         busiest = max(self._clients.values(), key=len)
-        log_sparingly(ConnectionsCrowded(busiest[0].source, limit))
+        log_event(log_sparingly, "warning", "http.crowded", client=busiest[0].source, limit=limit)
         is_own = busiest[0].source == client
         # The busiest client replaces only one connection at a time, so a flood is cheap to shed.
         if (is_own and busiest[-1].state == "accepted") or self._count >= 2 * limit:

@@ -21,6 +21,7 @@ from microos._cluster.statistics import NodeStatistics
 from microos._execution.handle import Handle
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FAILED, OK
+from microos._telemetry.log_record import log_event
 from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
@@ -45,12 +46,6 @@ _TRAFFIC = ("microos_rpc_duration_seconds", "microos_handler_duration_seconds")
 
 METRICS = "microos.metrics"
 """The internal endpoint that returns a node's `MetricReport`."""
-
-
-class FinalCountsLost(msgspec.Struct, frozen=True):
-    """The cluster's metrics lack what this node counted since its last scrape or checkpoint."""
-
-    _logged_as = ("info", "final_counts_lost")
 
 
 class ClusterMetric(msgspec.Struct, frozen=True):
@@ -241,7 +236,7 @@ class Metrics(Handle):
         with kernel.quorum_probe.until_cluster_gone(), self._clock.timeout_at(deadline):
             if await self._reporter.checkpoint(is_final=True):
                 return
-        kernel.telemetry.emit("metrics", FinalCountsLost())
+        log_event(kernel.telemetry.emit, "info", "metrics.final_counts_lost")
 
     async def _gather(
         self, purpose: MetricPurpose, timeout: float, name: str = ""

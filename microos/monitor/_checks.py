@@ -25,7 +25,7 @@ import trio
 from microos._base.backoff import jittered
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health
-from microos._telemetry.log_record import safe_str
+from microos._telemetry.log_record import log_event, safe_str
 
 MESSAGE_MAX = 500
 """A check's message is truncated to this many characters."""
@@ -76,24 +76,6 @@ class CheckResult(msgspec.Struct, frozen=True):
     """When the latest run started, as Unix time."""
     duration: float = 0.0
     """How long the latest run took, in seconds."""
-
-
-class CheckFailed(msgspec.Struct, frozen=True):
-    """A health check changed to `warning` or `critical`."""
-
-    _logged_as = ("warning", "check_failed")
-
-    check: str
-    state: str
-    reason: str
-
-
-class CheckPassed(msgspec.Struct, frozen=True):
-    """A health check recovered."""
-
-    _logged_as = ("info", "check_passed")
-
-    check: str
 
 
 class CheckRunner:
@@ -229,6 +211,13 @@ class _RunningCheck:
         self._changed()
         name = f"{check.service}.{check.name}"
         if state != "passing":
-            self._observe("monitor", CheckFailed(name, state, self.result.note))
+            log_event(
+                self._observe,
+                "warning",
+                "monitor.check_failed",
+                check=name,
+                state=state,
+                reason=self.result.note,
+            )
         elif before != "unknown":
-            self._observe("monitor", CheckPassed(name))
+            log_event(self._observe, "info", "monitor.check_passed", check=name)

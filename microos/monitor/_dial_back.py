@@ -20,6 +20,7 @@ from microos._base.types import Address, NodeId, is_loopback, is_untrusted, regi
 from microos._cluster.kernel import Kernel
 from microos._net.handshake import Hello, PathProbe
 from microos._net.path_probe import TcpProbe, probe_tcp
+from microos._telemetry.log_record import log_event
 from microos.gossip.members import MemberState
 
 DIAL_BACK_TIMEOUT = 1.5
@@ -51,22 +52,6 @@ _SYMPTOMS = {
     "failed": "the connection failed",
 }
 """The conclusive failures. A stalled handshake isn't one, because this node may just be busy."""
-
-
-class AddressUnreachable(msgspec.Struct, frozen=True):
-    """Peers can't connect to the address that this node advertises. This is reported once."""
-
-    _logged_as = ("warning", "unreachable")
-
-    reason: str
-
-
-class AddressReachable(msgspec.Struct, frozen=True):
-    """A peer has connected to the address that was reported as unreachable."""
-
-    _logged_as = ("info", "reachable")
-
-    address: Address
 
 
 class FailedDialBack(msgspec.Struct, frozen=True):
@@ -119,12 +104,16 @@ class DialBack:
         if any(result.dial_back == "ok" for result in results):
             if readiness.unreachable:
                 readiness.unreachable = ""
-                kernel.telemetry.emit("node", AddressReachable(kernel.local.address))
+                log_event(
+                    kernel.telemetry.emit, "info", "node.reachable", address=kernel.local.address
+                )
             return True
         failures = [result for result in results if result.dial_back in _SYMPTOMS]
         if failures and not (readiness.unreachable or kernel.members.is_departing):
             readiness.unreachable = self._explain(failures[0])
-            kernel.telemetry.emit("node", AddressUnreachable(readiness.unreachable))
+            log_event(
+                kernel.telemetry.emit, "warning", "node.unreachable", reason=readiness.unreachable
+            )
         return False
 
     def _choose_peers(self) -> list[Address]:

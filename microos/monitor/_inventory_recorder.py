@@ -9,12 +9,12 @@ from __future__ import annotations
 from contextlib import suppress
 from math import inf
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
+from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import INTERNAL
 from microos.discovery._discovery import Discovery
 from microos.errors import MicroosError
@@ -38,14 +38,6 @@ BATCH_WINDOW = 0.2
 """Seconds for which changes are collected into one command."""
 
 COMMIT_TIMEOUT = 5.0
-
-
-class InventoryFull(msgspec.Struct, frozen=True):
-    """The inventory has no room for a running service, whose loss will therefore go unreported."""
-
-    _logged_as = ("warning", "inventory_full")
-
-    service: str
 
 
 class InventoryRecorder:
@@ -154,7 +146,12 @@ class InventoryRecorder:
         for each in rejected:
             inventory.losses.pop(each.name, None)
         if rejected and not self._is_full:
-            self._kernel.telemetry.emit("monitor", InventoryFull(rejected[0].name))
+            log_event(
+                self._kernel.telemetry.emit,
+                "warning",
+                "monitor.inventory_full",
+                service=rejected[0].name,
+            )
         self._is_full = bool(rejected)
         return tuple(each for each in candidates if expected.get(each.name) is each)
 

@@ -32,6 +32,7 @@ from microos._cluster.calls.broadcast import call_all
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle
+from microos._telemetry.log_record import log_event
 from microos.config._config import Config
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
@@ -55,20 +56,6 @@ DEVIATIONS_MIN = 3.0
 
 TrafficSplits = dict[str, dict[str, float]]
 """Traffic shares, keyed by service name (with any conditions) and then by version or label."""
-
-
-class CanaryRolledBack(msgspec.Struct, frozen=True):
-    """A version's traffic share was set to 0 because its error rate exceeded that of the others."""
-
-    _logged_as = ("warning", "version_failed")
-
-    service: str
-    version: str
-    """The version, or a label as `NAME=VALUE`."""
-    error_rate: float
-    """The fraction of recent calls to this version that failed."""
-    others: float
-    """The error rate of the other versions."""
 
 
 class Routes(Handle):
@@ -209,8 +196,15 @@ class Routes(Handle):
         except MicroosError:
             return  # The next analysis will try again.
         if splits.get(service) == reduced:
-            event = CanaryRolledBack(service, version, _error_rate(tried), _error_rate(others))
-            self._kernel.runtime.observe("router", event)
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "router.version_failed",
+                service=service,
+                version=version,
+                error_rate=_error_rate(tried),
+                others=_error_rate(others),
+            )
 
 
 def has_higher_error_rate(tried: SplitOutcomes, others: SplitOutcomes) -> bool:

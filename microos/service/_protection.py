@@ -37,6 +37,7 @@ from microos._base.clock import Clock
 from microos._base.exceptions import mark_as_request_error
 from microos._base.hashing import secure_u64
 from microos._cluster.calls.incoming import Handler, IncomingCall
+from microos._telemetry.log_record import log_event
 from microos.errors import OverloadedError
 from microos.rpc.messages import HandlerResponse
 from microos.service._types import HandlerParameter, is_async
@@ -84,15 +85,6 @@ class RateLimit(msgspec.Struct, frozen=True):
             raise ValueError(
                 f"rate must be positive and burst at least 1, got {self.rate} and {self.burst}"
             )
-
-
-class RateLimitKeysEvicted(msgspec.Struct, frozen=True):
-    """A keyed rate limit has more active keys than it can track."""
-
-    _logged_as = ("warning", "rate_limit_keys_evicted")
-
-    endpoint: str
-    keys: int
 
 
 def key_function(
@@ -151,7 +143,7 @@ class RateLimiter:
     Args:
         instances: Returns the number of instances that share the rate limit. This function is
             invoked for every incoming call.
-        observe: Receives `RateLimitKeysEvicted` diagnostic events.
+        observe: Receives the log event `service.rate_limit_keys_evicted`.
     """
 
     def __init__(
@@ -231,8 +223,13 @@ class RateLimiter:
             self._due.popitem(last=False)
             if now >= self._logged_at + EVICTION_LOG_INTERVAL:
                 self._logged_at = now
-                evicted = RateLimitKeysEvicted(self._endpoint, limits.RATE_LIMIT_KEYS)
-                self._observe("service", evicted)
+                log_event(
+                    self._observe,
+                    "warning",
+                    "service.rate_limit_keys_evicted",
+                    endpoint=self._endpoint,
+                    keys=limits.RATE_LIMIT_KEYS,
+                )
 
 
 class ConcurrencyLimiter:

@@ -48,7 +48,7 @@ from microos._execution.portal.activity import activity_context
 from microos._execution.portal.proxy import Adapter, SameLoopAdapter
 from microos._execution.scheduler import Scheduler
 from microos._security.access import LEEWAY, Authorizer, Identity, TokenRecipient
-from microos._telemetry.log_record import describe_error, safe_excerpt
+from microos._telemetry.log_record import describe_error, log_event, safe_excerpt
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -133,24 +133,6 @@ class HandlerCall(msgspec.Struct):
     """The value of each keyword-only parameter, including those left at their defaults."""
 
 
-class HandlerFailed(msgspec.Struct, frozen=True):
-    """A handler raised an unexpected exception, as opposed to deliberately rejecting the call."""
-
-    _logged_as = ("error", "handler_failed")
-
-    endpoint: str
-    id: str
-    """The error ID, which the caller receives as `RemoteError.facts["id"]`."""
-
-    error: str
-    """The exception, as `TypeName: message`."""
-
-    traceback: str
-    """The formatted traceback. It is always logged locally, but is sent to the caller only if
-    `rpc.remote_traceback` is enabled.
-    """
-
-
 Proceed = Callable[[HandlerCall], Awaitable[Any]]
 Middleware = Callable[[HandlerCall, Proceed], Awaitable[Any]]
 """The signature of handler middleware. The first middleware in a list is the outermost."""
@@ -178,7 +160,7 @@ def serve_endpoints(
     Args:
         application: Runs `async def` handlers and middleware.
         threads: Runs `def` handlers.
-        observe: Receives `HandlerFailed` diagnostic events.
+        observe: Receives the log event `service.handler_failed`.
         entropy: Returns n random bytes, for error IDs.
         middleware: The `handler` middleware, outermost first.
         access: Authorizes incoming calls.
@@ -648,7 +630,15 @@ class _ErrorBoundary(NamedTuple):
         # the front, to keep the innermost frame and the error itself.
         parts = [safe_excerpt(part, limits.TRACEBACK_LENGTH // 2) for part in explained.format()]
         frames = "".join(parts)[-limits.TRACEBACK_LENGTH :]
-        self.observe("service", HandlerFailed(endpoint, id, text, frames))
+        log_event(
+            self.observe,
+            "error",
+            "service.handler_failed",
+            endpoint=endpoint,
+            id=id,
+            error=text,
+            traceback=frames,
+        )
         facts: dict[str, object] = {
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",
             "id": id,

@@ -27,10 +27,9 @@ import msgspec
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.exceptions import unwrap_group
-from microos._base.types import FencingToken
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.activity import Activity
-from microos._telemetry.log_record import safe_str
+from microos._telemetry.log_record import log_event, safe_str
 from microos.errors import MicroosError, UnauthorizedError
 
 if TYPE_CHECKING:
@@ -63,36 +62,6 @@ class LeaderTask(msgspec.Struct, frozen=True):
 
 BoundLeaderTask = tuple[LeaderTask, Callable[..., Awaitable[Any]]]
 """A leader task, paired with a wrapper that runs its function in the appropriate thread."""
-
-
-class LeaderTaskStarted(msgspec.Struct, frozen=True):
-    """This node was elected and started a leader task."""
-
-    _logged_as = ("info", "leader_task_started")
-
-    task: str
-    token: FencingToken
-
-
-class LeaderTaskEnded(msgspec.Struct, frozen=True):
-    """A leader task ended on this node, or the node's campaign failed."""
-
-    _logged_as = ("warning", "leader_task_ended")
-
-    task: str
-    reason: str
-    delay: float
-    """Seconds until this node campaigns again."""
-    traceback: str
-
-
-class ElectionDenied(msgspec.Struct, frozen=True):
-    """The access policy keeps this node from running a leader task or a cron schedule."""
-
-    _logged_as = ("error", "election_denied")
-
-    task: str
-    reason: str
 
 
 class LeaderTasks:
@@ -130,7 +99,13 @@ class LeaderTasks:
             try:
                 async with self._sync.leader(task.election) as lease:
                     started_at, was_elected = self._clock.now(), True
-                    self._observe("sync", LeaderTaskStarted(task.election, lease.token))
+                    log_event(
+                        self._observe,
+                        "info",
+                        "sync.leader_task_started",
+                        task=task.election,
+                        token=lease.token,
+                    )
                     self._leases[lease] = None
                     try:
                         with activity, self._stopping.cancels():
@@ -142,7 +117,13 @@ class LeaderTasks:
                 cause = unwrap_group(error)
                 reason = f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH]
                 if isinstance(cause, UnauthorizedError) and not was_elected:
-                    self._observe("sync", ElectionDenied(task.election, str(cause)))
+                    log_event(
+                        self._observe,
+                        "error",
+                        "sync.election_denied",
+                        task=task.election,
+                        reason=str(cause),
+                    )
                 if not isinstance(cause, MicroosError):
                     trace = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
             if self._stopping.is_reached and not trace:
@@ -150,7 +131,15 @@ class LeaderTasks:
             if self._clock.now() - started_at >= RESTART_BACKOFF.maximum:
                 restarts = 0
             delay = RESTART_BACKOFF.delay(restarts)
-            self._observe("sync", LeaderTaskEnded(task.election, reason, delay, trace))
+            log_event(
+                self._observe,
+                "warning",
+                "sync.leader_task_ended",
+                task=task.election,
+                reason=reason,
+                delay=delay,
+                traceback=trace,
+            )
             await self._clock.sleep_until(self._clock.now() + delay)
             # After the lease is lost, the previous invocation may still be running in its thread.
             await activity.wait_ended()

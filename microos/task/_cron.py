@@ -21,6 +21,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
+from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import INTERNAL
 from microos._values.times import to_datetime
 from microos.errors import LimitError, UnavailableError, UncertainError
@@ -47,25 +48,6 @@ CLOCK_CORRECTION = 3 * 3600.0
 
 Otherwise, a clock that was once a year ahead would silence the schedule for a year.
 """
-
-
-class CronTicksSkipped(msgspec.Struct, frozen=True):
-    """Ticks of a schedule passed without a run."""
-
-    _logged_as = ("warning", "cron_ticks_skipped")
-
-    task: str
-    count: int
-    reason: str
-
-
-class CronStalled(msgspec.Struct, frozen=True):
-    """A schedule can't enqueue its task, and keeps trying."""
-
-    _logged_as = ("warning", "cron_stalled")
-
-    task: str
-    reason: str
 
 
 def schedule_tasks(
@@ -111,7 +93,13 @@ class _Ticker:
                 failures = 0
             except (UnavailableError, UncertainError, LimitError) as error:
                 if failures == SILENT_FAILURES:
-                    self._kernel.runtime.observe("task", CronStalled(self._name, str(error)))
+                    log_event(
+                        self._kernel.runtime.observe,
+                        "warning",
+                        "task.cron_stalled",
+                        task=self._name,
+                        reason=str(error),
+                    )
                 await self._sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
                 failures += 1
 
@@ -163,4 +151,11 @@ class _Ticker:
         return (await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)).verdicts[0]
 
     def _warn(self, count: int, reason: str) -> None:
-        self._kernel.runtime.observe("task", CronTicksSkipped(self._name, count, reason))
+        log_event(
+            self._kernel.runtime.observe,
+            "warning",
+            "task.cron_ticks_skipped",
+            task=self._name,
+            count=count,
+            reason=reason,
+        )

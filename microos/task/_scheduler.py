@@ -19,11 +19,10 @@ from functools import partial
 from itertools import islice
 from math import inf
 
-import msgspec
-
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.codec import encode
+from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, OverloadedError, RejectedError
 from microos.event._events import Events
@@ -65,31 +64,6 @@ AUDIT_INTERVAL = 30.0
 
 WARNING_INTERVAL = 600.0
 """The minimum number of seconds between two warnings about the same problem."""
-
-
-class TasksStalled(msgspec.Struct, frozen=True):
-    """Due tasks or delayed events can't be published. They are kept, and the leader retries."""
-
-    _logged_as = ("warning", "tasks_stalled")
-
-    reason: str
-
-
-class TaskUnknown(msgspec.Struct, frozen=True):
-    """A task is due, but no running service declares it."""
-
-    _logged_as = ("warning", "task_unknown")
-
-    task: str
-    reason: str
-
-
-class TaskResultsEvicted(msgspec.Struct, frozen=True):
-    """Finished tasks were removed before `task.result_ttl`, because the quota was full."""
-
-    _logged_as = ("warning", "task_results_evicted")
-
-    advice: str = "raise `task.quota` or lower `task.result_ttl` on the voters"
 
 
 class TaskScheduler:
@@ -138,11 +112,21 @@ class TaskScheduler:
                     await self._clock.sleep_until(self._clock.now() + LINGER)
             except MicroosError as error:
                 if failures and self._kernel.log.leads():
-                    self._warn("stalled", TasksStalled(str(error)))
+                    log_event(
+                        partial(self._warn, "stalled"),
+                        "warning",
+                        "task.tasks_stalled",
+                        reason=str(error),
+                    )
                 await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
                 failures += 1
             if self._machine.evicted > evicted:
-                self._warn("evicted", TaskResultsEvicted())
+                log_event(
+                    partial(self._warn, "evicted"),
+                    "warning",
+                    "task.task_results_evicted",
+                    advice="raise `task.quota` or lower `task.result_ttl` on the voters",
+                )
             evicted = self._machine.evicted
 
     def _delay(self) -> float:
@@ -212,7 +196,12 @@ class TaskScheduler:
                 if len(names) > 1:  # One topic's quota must not hold back the others.
                     parts += ([each for each in part if each[1].name == name] for name in names)
                 else:
-                    self._warn("stalled", TasksStalled(str(error)))
+                    log_event(
+                        partial(self._warn, "stalled"),
+                        "warning",
+                        "task.tasks_stalled",
+                        reason=str(error),
+                    )
                     # The batch as a whole may be larger than the topic's quota will ever allow.
                     kept = max(1, len(part) // SHRINK_FACTOR) if len(part) > 1 else 0
                     postponed += ((id, retry_at) for id, _ in part[kept:])
@@ -221,7 +210,12 @@ class TaskScheduler:
             except MicroosError as error:
                 if part[0][0] not in external:
                     raise
-                self._warn("stalled", TasksStalled(str(error)))
+                log_event(
+                    partial(self._warn, "stalled"),
+                    "warning",
+                    "task.tasks_stalled",
+                    reason=str(error),
+                )
                 postponed += ((id, self._clock.wall() + REJECTED_DELAY) for id, _ in part)
                 continue
             for (id, task), position in zip(part, positions, strict=True):
@@ -239,7 +233,13 @@ class TaskScheduler:
     def _warn_if_unknown(self, name: str) -> None:
         self._unclaimed.remove(name)
         if self._machine.oldest_awaiting(name) and not self._store.has_workers(name):
-            self._warn(name, TaskUnknown(name, no_worker_message(name)))
+            log_event(
+                partial(self._warn, name),
+                "warning",
+                "task.task_unknown",
+                task=name,
+                reason=no_worker_message(name),
+            )
 
     async def _find_lost(self) -> list[tuple[str, int]]:
         """Return some of the tasks whose events are gone, or that their group has read past."""
@@ -260,13 +260,14 @@ class TaskScheduler:
 
         return list(islice(lost(), limits.EVENT_BATCH_SIZE))
 
-    def _warn(self, subject: str, warning: object) -> None:
+    def _warn(self, subject: str, source: str, warning: object) -> None:
+        """Report a warning, unless one about `subject` was reported within `WARNING_INTERVAL`."""
         now = self._clock.now()
         if now >= self._warned_at.get(subject, -inf) + WARNING_INTERVAL:
             if len(self._warned_at) >= limits.EVENT_GROUPS_MAX:
                 self._warned_at.clear()
             self._warned_at[subject] = now
-            self._kernel.runtime.observe("task", warning)
+            self._kernel.runtime.observe(source, warning)
 
 
 def _event_of(id: str, task: TaskRecord) -> EventRecord:

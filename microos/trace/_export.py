@@ -19,6 +19,7 @@ import msgspec
 
 from microos._base.urls import redact_url, request_for
 from microos._telemetry.background_sender import BackgroundSender
+from microos._telemetry.log_record import log_event
 from microos._telemetry.span import Span
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import TraceSettings
@@ -142,24 +143,6 @@ def verify_zipkin(url: str) -> None:
         raise SettingsError([f"trace.zipkin: {problem}; {remedy}"]) from None
 
 
-class ExportFailed(msgspec.Struct, frozen=True):
-    """A trace export failed, and will be retried."""
-
-    _logged_as = ("warning", "export_failed")
-
-    url: str
-    reason: str
-
-
-class ExportsDropped(msgspec.Struct, frozen=True):
-    """Traces weren't exported, because the queue was full or the server rejected them."""
-
-    _logged_as = ("warning", "exports_dropped")
-
-    url: str
-    count: int
-
-
 def start_exporter(url: str, send: Send, observe: Callable[[str, object], None]) -> TraceExporter:
     """Start a background exporter for one server. `observe` is called from the exporter thread."""
     reported = 0
@@ -169,12 +152,16 @@ def start_exporter(url: str, send: Send, observe: Callable[[str, object], None])
         send(spans)
         if not exporter.queued and (count := exporter.dropped - reported):
             reported += count
-            observe("traces", ExportsDropped(redact_url(url), count))
+            log_event(
+                observe, "warning", "traces.exports_dropped", url=redact_url(url), count=count
+            )
 
     exporter: TraceExporter = BackgroundSender(
         "microos-trace",
         send_and_report,
-        lambda error: observe("traces", ExportFailed(redact_url(url), str(error))),
+        lambda error: log_event(
+            observe, "warning", "traces.export_failed", url=redact_url(url), reason=str(error)
+        ),
         capacity=TRACES_MAX,
         attempts=ATTEMPTS_MAX,
     )

@@ -21,13 +21,13 @@ from microos._telemetry.span_recorder import headers
 from microos.errors import LimitError, MicroosError, NoQuorumError, UnavailableError
 from microos.event._log import EventLog
 from microos.event._record import PARTITIONS, Event, key_hash
-from microos.event._subscriber import EventsExpired
 from microos.raft.diagnostics import SnapshotRestored
 from microos.service._service import Service
 from microos.service._serving import HandlerCall, Proceed
 from microos.settings import Settings
 from microos.settings._settings import tune
 from microos.testing._sim.machine import PORT
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -605,8 +605,10 @@ def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> No
 
     cluster = run_cluster(scenario, 3, seed=58, settings=SETTINGS, services=members(slow, fast))
 
-    (expired,) = [note.what for note in cluster.notes if isinstance(note.what, EventsExpired)]
-    assert (expired.group, expired.count) == ("slow", 100)
+    (expired,) = [
+        note.what for note in cluster.notes if is_logged(note.what, "event.events_expired")
+    ]
+    assert (expired.fields["group"], expired.fields["count"]) == ("slow", 100)
 
 
 # System events.

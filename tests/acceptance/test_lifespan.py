@@ -10,7 +10,8 @@ import trio
 from microos import Service, Settings, UnavailableError, current_node
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._node.lifespans import SHUTDOWN_TIMEOUT_MIN, LifespanFailed
+from microos._node.lifespans import SHUTDOWN_TIMEOUT_MIN
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -35,8 +36,10 @@ def test_a_stuck_hook_is_cancelled_and_the_other_hooks_still_finish() -> None:
         with trio.fail_after(3 * SHUTDOWN_TIMEOUT_MIN):
             await cluster.stop(0)
 
-        failures = [note.what for note in cluster.notes if isinstance(note.what, LifespanFailed)]
-        assert ([each.hook for each in failures], closed) == (["shop.stuck"], ["pool"])
+        failures = [
+            note.what for note in cluster.notes if is_logged(note.what, "service.lifespan_failed")
+        ]
+        assert ([each.fields["hook"] for each in failures], closed) == (["shop.stuck"], ["pool"])
 
     settings = Settings.local(shutdown={"grace_period": 1.0})
     run_cluster(scenario, 1, settings=settings, services=lambda _: [shop])

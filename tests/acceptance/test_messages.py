@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from microos._base.callbacks import do_nothing
-from microos.event._transient import MessageFailed
 from microos.service._service import Service
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -111,9 +111,11 @@ def test_subscription_receives_the_messages_of_its_type_until_it_ends() -> None:
 
     cluster = run_cluster(scenario, 5, seed=5)
 
-    failed, invalid = [note.what for note in cluster.notes if isinstance(note.what, MessageFailed)]
-    assert "the message is not of type Order" in failed.error
-    assert "order IDs must not be negative" in invalid.error
+    failed, invalid = [
+        note.what for note in cluster.notes if is_logged(note.what, "messages.message_failed")
+    ]
+    assert "the message is not of type Order" in failed.fields["error"]
+    assert "order IDs must not be negative" in invalid.fields["error"]
 
 
 def test_group_loses_no_message_when_one_of_its_subscribers_stops(
@@ -187,6 +189,10 @@ def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() 
         scenario, 2, seed=7, services=lambda number: (service,) if number == 1 else ()
     )
 
-    failed = [note.what.error for note in cluster.notes if isinstance(note.what, MessageFailed)]
+    failed = [
+        note.what.fields["error"]
+        for note in cluster.notes
+        if is_logged(note.what, "messages.message_failed")
+    ]
     assert len([error for error in failed if "is overloaded" in error]) == 1
     assert len([error for error in failed if "timed out after 30 s" in error]) == 1024

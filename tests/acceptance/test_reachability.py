@@ -13,10 +13,10 @@ from microos._base.types import Address, BootId, Incarnation, NodeId, untrusted_
 from microos._net.handshake import PathProbe
 from microos._net.path_probe import TcpProbe, probe_tcp
 from microos._security.keyring import format_key
+from microos._telemetry.log_record import LogRecord
 from microos.errors import NoMemberError, NoQuorumError
 from microos.gossip.members import GossipMember, MemberState
 from microos.log._recent import recent
-from microos.monitor._dial_back import AddressReachable, AddressUnreachable
 from microos.monitor._network_rules import diagnose_paths
 from microos.monitor._reachability import TARGETS_MAX, PathResult, ReachabilityReport, read_reports
 from microos.monitor._snapshot import STARTUP_GRACE
@@ -24,6 +24,7 @@ from microos.service import Service
 from microos.settings import Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -76,8 +77,8 @@ async def network_problems(cluster: Cluster, number: int = 0) -> list[str]:
 
 
 def reported(cluster: Cluster) -> list[tuple[int, Any]]:
-    kinds = AddressUnreachable | AddressReachable
-    return [(note.node, note.what) for note in cluster.notes if isinstance(note.what, kinds)]
+    events = ("node.unreachable", "node.reachable")
+    return [(note.node, note.what) for note in cluster.notes if is_logged(note.what, *events)]
 
 
 @pytest.mark.parametrize("settings", [SHARED_SECRET, SETTINGS], ids=["secret", "tokens"])
@@ -213,7 +214,9 @@ def test_a_node_with_an_unroutable_address_says_so_once(role: str) -> None:
 
         [(number, message)] = reported(cluster)
         assert number == NEWCOMER
-        assert all(part in message.reason for part in (str(advertise), "10.0.0.6", "`advertise`"))
+        assert all(
+            part in message.fields["reason"] for part in (str(advertise), "10.0.0.6", "`advertise`")
+        )
         [problem] = [each for each in await network_problems(cluster) if "likely cause" in each]
         assert f"at {advertise} (TCP port 7946, seen as 10.0.0.6)" in problem
         assert "NAT" in problem
@@ -222,7 +225,8 @@ def test_a_node_with_an_unroutable_address_says_so_once(role: str) -> None:
         await cluster[NEWCOMER].wait_ready(30.0)
         cluster.hub.forwards[advertise] = Address("10.0.0.6", 7946)
         await cluster.sleep(10.0)
-        assert reported(cluster)[1:] == [(NEWCOMER, AddressReachable(advertise))]
+        reachable = LogRecord("info", "node.reachable", {"address": str(advertise)})
+        assert reported(cluster)[1:] == [(NEWCOMER, reachable)]
         assert await network_problems(cluster) == []
 
     run(scenario, SETTINGS if role == "untrusted" else SHARED_SECRET)

@@ -11,9 +11,9 @@ import trio
 
 import microos
 from microos._base.scopes import CancelScopes
-from microos._cluster.diagnostics import HistoryReplaced
 from microos.service import Service
 from tests.acceptance.roles import start_cluster, with_role
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -39,7 +39,7 @@ async def roll_back(cluster: Cluster, volumes: Volumes) -> None:
 
 
 def notices(cluster: Cluster) -> list[int]:
-    return [note.node for note in cluster.notes if isinstance(note.what, HistoryReplaced)]
+    return [note.node for note in cluster.notes if is_logged(note.what, "node.history_replaced")]
 
 
 def run(scenario: Any, role: str, voters: int, **options: Any) -> None:

@@ -14,9 +14,9 @@ import microos
 from microos._cluster.membership.health import health_of
 from microos.errors import MicroosError
 from microos.router._middleware import OutgoingCall, Proceed
-from microos.router._routes import CanaryRolledBack
 from microos.service._service import Service
 from tests.acceptance.work import AGAIN, Calls, Work, fail_unavailable
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -95,8 +95,12 @@ def test_a_split_applies_on_all_nodes_and_a_failing_version_is_rolled_back() -> 
 
     cluster = run_cluster(scenario, 4, seed=1, services=shop)
 
-    (note,) = [note.what for note in cluster.notes if isinstance(note.what, CanaryRolledBack)]
-    assert (note.service, note.version, note.others) == ("shop", "2", 0.0)
+    (note,) = [note.what for note in cluster.notes if is_logged(note.what, "router.version_failed")]
+    assert (note.fields["service"], note.fields["version"], note.fields["others"]) == (
+        "shop",
+        "2",
+        0.0,
+    )
 
 
 # Zones.

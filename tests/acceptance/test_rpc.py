@@ -35,7 +35,7 @@ from microos.router._policy import Policy, Retry, RoundRobin
 from microos.router._selection import InstanceSelector
 from microos.service._current import current_call
 from microos.service._service import Service, service_records
-from microos.service._serving import HandlerCall, HandlerFailed
+from microos.service._serving import HandlerCall
 from microos.settings import RpcSettings, Settings
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import (
@@ -49,6 +49,7 @@ from tests.acceptance.work import (
     names,
     sleep_briefly,
 )
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -490,13 +491,17 @@ def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bo
             await cluster[0].call(ONCE, 5)
 
         facts = raised.value.facts
-        (note,) = [n for n in cluster.notes if isinstance(n.what, HandlerFailed)]
+        (note,) = [n for n in cluster.notes if is_logged(n.what, "service.handler_failed")]
         failed = note.what
-        assert isinstance(failed, HandlerFailed)
+        assert is_logged(failed, "service.handler_failed")
         assert raised.value.reason == "handler"
         assert facts["type"] == f"{OddError.__module__}.OddError"
-        assert (note.node, failed.endpoint, failed.id) == (1, "work.once", facts["id"])
-        assert "in odd" in failed.traceback
+        assert (note.node, failed.fields["endpoint"], failed.fields["id"]) == (
+            1,
+            "work.once",
+            facts["id"],
+        )
+        assert "in odd" in failed.fields["traceback"]
         assert set(facts) == {"type", "id"} | ({"traceback"} if traceback else set())
         assert not traceback or "in odd" in str(facts["traceback"])
         # The node and its service keep working.
@@ -542,7 +547,7 @@ def test_only_the_rejections_of_a_handler_reach_the_caller_unchanged() -> None:
             assert isinstance(error, MicroosError)
             assert (type(error), str(error)) == (type(wanted), str(wanted))
             assert (error.reason, error.facts) == (wanted.reason, wanted.facts)
-        logged = [n for n in cluster.notes if isinstance(n.what, HandlerFailed)]
+        logged = [n for n in cluster.notes if is_logged(n.what, "service.handler_failed")]
         assert len(logged) == sum(not isinstance(each, RejectedError) for each in raised)
 
     run_cluster(scenario, 2, seed=13, services=work)

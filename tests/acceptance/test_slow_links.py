@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 import microos
-from microos._cluster.diagnostics import HandoverIncomplete, NodeNotReady
 from microos.raft.diagnostics import FollowerTooSlow, SnapshotStarted
 from microos.ring.entry import pack_entry, version_bytes
 from microos.service import Service
 from microos.settings._settings import tune
 from tests.acceptance.test_admission import SETTINGS as TOKEN_SETTINGS
 from tests.acceptance.test_admission import form_cluster, is_ready
+from tests.log_events import logged_fields
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -172,7 +172,9 @@ def test_a_link_that_is_slower_than_the_writes_is_reported_and_cannot_pin_the_lo
             await cluster.sleep(1.0)
             assert retained(cluster) < limit + 300_000
 
-        assert any("more bandwidth" in note.reason for note in notes(cluster, NodeNotReady))
+        assert any(
+            "more bandwidth" in note["reason"] for note in logged_fields(cluster, "node.not_ready")
+        )
         assert bool(notes(cluster, FollowerTooSlow)) == (role == "member")
 
     settings = SETTINGS.replace(raft={"catch_up_bytes": limit})
@@ -262,7 +264,7 @@ def test_a_stopping_node_hands_over_chunks_that_outlast_its_stall_timeout() -> N
 
         await cluster.stop(0)
 
-        assert not notes(cluster, HandoverIncomplete)
+        assert not logged_fields(cluster, "node.handover_incomplete")
         assert cluster[1]._kernel.readiness.missing_data() == ""
 
     settings = SETTINGS.replace(ring={"participate": False}, shutdown={"stall_timeout": 5.0})

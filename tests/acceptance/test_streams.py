@@ -21,9 +21,9 @@ from microos.errors import (
     UncertainError,
 )
 from microos.service._service import Service
-from microos.service._serving import HandlerFailed
 from microos.settings import RpcSettings, Settings
 from tests.acceptance.work import names
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -225,7 +225,9 @@ def test_producer_error_is_raised_after_the_preceding_items() -> None:
 
     cluster = run(scenario)
 
-    assert len([note for note in cluster.notes if isinstance(note.what, HandlerFailed)]) == 1
+    assert (
+        len([note for note in cluster.notes if is_logged(note.what, "service.handler_failed")]) == 1
+    )
 
 
 def test_handler_that_fails_after_its_stream_was_closed_is_reported() -> None:
@@ -237,7 +239,9 @@ def test_handler_that_fails_after_its_stream_was_closed_is_reported() -> None:
 
     cluster = run(scenario)
 
-    assert len([note for note in cluster.notes if isinstance(note.what, HandlerFailed)]) == 1
+    assert (
+        len([note for note in cluster.notes if is_logged(note.what, "service.handler_failed")]) == 1
+    )
 
 
 def test_stream_of_a_stopped_node_fails_and_can_be_closed() -> None:

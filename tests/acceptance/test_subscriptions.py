@@ -28,7 +28,6 @@ from microos.event._interest import (
     InterestAck,
     InterestUpdate,
     SubscriptionDirectory,
-    SubscriptionsRejected,
     _SubscriptionBacklog,
 )
 from microos.event._transient import RECIPIENTS_MAX, RELAY_ENDPOINT, MessageEnvelope
@@ -37,6 +36,7 @@ from microos.log._recent import recent
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -453,7 +453,9 @@ def test_subscriptions_are_bounded_even_if_a_client_ignores_the_limit(
 
     cluster = run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
-    assert sum(isinstance(note.what, SubscriptionsRejected) for note in cluster.notes) == 1
+    assert (
+        sum(is_logged(note.what, "messages.subscriptions_rejected") for note in cluster.notes) == 1
+    )
 
 
 def test_watches_see_a_change_that_another_node_makes_right_after_entering() -> None:

@@ -21,9 +21,9 @@ from microos.errors import UnauthorizedError, UncertainError
 from microos.event._record import EventRecord
 from microos.settings import ShutdownSettings
 from microos.task._machine import DelayEvent
-from microos.task._scheduler import TaskResultsEvicted, TaskUnknown
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -143,7 +143,7 @@ def test_tasks_outlive_their_events_and_results_expire() -> None:
         assert await node.event.search(GROUP) == []
         assert "unknown task 'mailer.send'" in (await now.status()).error
         await cluster.sleep(15.0)
-        assert sum(isinstance(note.what, TaskUnknown) for note in cluster.notes) == 1
+        assert sum(is_logged(note.what, "task.task_unknown") for note in cluster.notes) == 1
         assert await cancelled.cancel()
 
         cluster.start(1, client=True)
@@ -249,7 +249,7 @@ def test_a_full_quota_evicts_anonymous_results_and_then_rejects_tasks() -> None:
             while True:
                 waiting.append(await node.tasks.enqueue(send, 1, delay=3600.0))
         assert await named.result() == 0
-        assert any(isinstance(note.what, TaskResultsEvicted) for note in cluster.notes)
+        assert any(is_logged(note.what, "task.task_results_evicted") for note in cluster.notes)
 
         await cluster.sleep(1.0)
         last = node.tasks._store.changed

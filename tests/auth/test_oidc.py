@@ -27,6 +27,7 @@ from microos.settings import OidcSettings, Settings
 from tests.acceptance.test_admission import SETTINGS as TOKENS
 from tests.acceptance.test_admission import form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.log_events import is_logged
 from tests.proc.processes import TIMEOUT
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -361,7 +362,11 @@ def test_keys_are_cached_rotated_and_kept_during_an_outage(monkeypatch: pytest.M
     cluster = run_cluster(scenario, 2, settings=Settings.local(oidc=TRUST), services=services)
 
     events = [note.what for note in cluster.notes if note.node == 0]
-    outages = [each.cached_keys for each in events if isinstance(each, oidc.ProviderUnreachable)]
+    outages = [
+        each.fields["cached_keys"]
+        for each in events
+        if is_logged(each, "auth.provider_unreachable")
+    ]
     assert outages == [0, 1, 0]
 
 

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from microos._base.limits import MIB
 from microos._cluster.consensus.disk import storage
-from microos._cluster.consensus.disk.storage import SnapshotFailed
 from microos._cluster.diagnostics import DiskFull
 from microos._storage.files import TEMPORARY_SUFFIX
 from microos.errors import LimitError
 from microos.raft.diagnostics import BecameLeader
 from microos.settings import RaftSettings, Settings
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -166,7 +166,7 @@ def test_a_failed_snapshot_is_reported_and_retried() -> None:
         for count in range(30):
             await cluster[0].config.set("counter", count)
         await cluster.sleep(20.0)
-        (diagnostic,) = [n for n in cluster.notes if isinstance(n.what, SnapshotFailed)]
+        (diagnostic,) = [n for n in cluster.notes if is_logged(n.what, "node.snapshot_failed")]
         assert diagnostic.node == 0
         assert "disk is full" in str(diagnostic.what)
         assert cluster[0].statistics().counters["snapshots.failed"] > 2

@@ -11,6 +11,7 @@ import trio
 import microos
 from microos._cluster import engines
 from microos._cluster.kernel import Kernel
+from microos._telemetry.log_record import kind_of
 from microos.monitor import Finding
 from tests.admin.messages import invoke
 
@@ -87,7 +88,7 @@ async def test_a_member_restarts_during_an_outage_and_reports_it_until_it_ends(
 
     engine.error = microos.UnavailableError("connection refused")
     logged: list[str] = []
-    async with open_node(tmp_path, lambda _, event: logged.append(type(event).__name__)) as node:
+    async with open_node(tmp_path, lambda _, event: logged.append(kind_of(event))) as node:
         await node.wait_ready()
         [found] = await engine_findings(node, 1)
         assert "db.example:6379 (`kv.backend`): connection refused" in found.problem
@@ -97,9 +98,9 @@ async def test_a_member_restarts_during_an_outage_and_reports_it_until_it_ends(
         engine.error = None
         await engine_findings(node, 0)
         assert (await invoke(node, "health"))["engines"] == []
-    assert [name for name in logged if name.startswith("Engine")] == [
-        "EngineUnavailable",
-        "EngineRecovered",
+    assert [name for name in logged if name.startswith("engine_")] == [
+        "engine_unavailable",
+        "engine_recovered",
     ]
 
     engine.error = microos.SettingsError(["wrong password"])

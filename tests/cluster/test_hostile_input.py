@@ -25,11 +25,9 @@ from microos._base.types import (
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.streams import PullRequest
 from microos._cluster.consensus.disk.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
-from microos._cluster.consensus.member.driver import SnapshotRestoreFailed
 from microos._cluster.consensus.member.group import MemberGroup
 from microos._cluster.consensus.sessions.driver import SUBMIT
 from microos._cluster.consensus.sessions.expiry import KeepAliveRequest, KeepAliveResponse
-from microos._cluster.diagnostics import InternalError
 from microos._cluster.formation.epochs import CONFIRM
 from microos._cluster.formation.join import STATE_CLUSTER
 from microos._cluster.membership.driver import CHANGE_INTERVAL, MANY_MEMBERS
@@ -51,6 +49,7 @@ from microos.ring.messages import AnyRingRequest, RingRequestBatch
 from microos.ring.reports import InSyncReport
 from microos.rpc.messages import CallFrame
 from microos.trace._traces import KEEP
+from tests.log_events import is_logged, logged_fields
 from tests.sim.fuzzer import MessageFuzzer
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -186,9 +185,7 @@ def test_a_follower_rejects_a_snapshot_that_it_cannot_restore(fault: str) -> Non
                 )
         await cluster.sleep(1.0)
         await follower.config.set("shop", 1)
-        rejected = [
-            n.what.node_id for n in cluster.notes if isinstance(n.what, SnapshotRestoreFailed)
-        ]
+        rejected = [each["node"] for each in logged_fields(cluster, "node.snapshot_restore_failed")]
         assert rejected == ([] if fault == "configuration" else [leader.id])
 
     run_cluster(scenario, nodes=3)
@@ -262,7 +259,9 @@ def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
             await cluster.sleep(1.0)
             assert not publisher._messages._outboxes
         assert not [
-            diagnostic for diagnostic in cluster.notes if isinstance(diagnostic.what, InternalError)
+            diagnostic
+            for diagnostic in cluster.notes
+            if is_logged(diagnostic.what, "*.internal_error")
         ]
 
     run_cluster(scenario, nodes=2)
@@ -302,8 +301,8 @@ def test_a_node_survives_malformed_input_on_every_channel(seed: int) -> None:
         errors = [
             diagnostic.what
             for diagnostic in cluster.notes
-            if isinstance(diagnostic.what, InternalError)
+            if is_logged(diagnostic.what, "*.internal_error")
         ]
-        assert not errors, errors[0].traceback
+        assert not errors, errors[0].fields["traceback"]
 
     run_cluster(scenario, nodes=3, seed=seed)

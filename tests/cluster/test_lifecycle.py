@@ -17,7 +17,6 @@ from microos._cluster.consensus.member.driver import RaftDriver
 from microos._cluster.consensus.member.group import MemberGroup
 from microos._cluster.consensus.member.requests import PendingCommand
 from microos._cluster.consensus.sessions.driver import SUBMIT
-from microos._cluster.diagnostics import LogQuarantined, StorageFailed
 from microos._net.diagnostics import ForeignTraffic
 from microos._node.open import open_in_runtime
 from microos.config._config import ConfigItem
@@ -33,6 +32,7 @@ from microos.settings import RaftSettings, Settings
 from microos.settings._settings import tune
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import SimulatedProcess
+from tests.log_events import is_logged
 from tests.sim.disk_faults import corrupt
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -220,7 +220,7 @@ def test_a_corrupt_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         await cluster.wait_until(lambda: back.node is not None, 5.0, "it opened")
         assert cluster[victim].id != before
         assert "quarantined" in cluster[victim].statistics().reason
-        quarantined = [n.what for n in cluster.notes if isinstance(n.what, LogQuarantined)]
+        quarantined = [n.what for n in cluster.notes if is_logged(n.what, "node.quarantined")]
         assert len(quarantined) == 1
         assert any(name.startswith("quarantine-1-wal-") for name in memory_disk.seen())
         await cluster.ready(60.0)
@@ -288,7 +288,7 @@ def test_a_full_disk_rejects_writes_keeps_reading_and_recovers() -> None:
         await cluster[1].config.set("ledger", "after", timeout=20.0)
         for node in cluster.nodes:
             assert (await node.config.read_latest("ledger")).value == "after"
-        assert not [n for n in cluster.notes if isinstance(n.what, StorageFailed)]
+        assert not [n for n in cluster.notes if is_logged(n.what, "node.storage_failed")]
 
     run_cluster(scenario, 3, seed=8)
 
@@ -309,7 +309,7 @@ def test_a_failed_fsync_stops_one_member_and_the_others_continue(leads: bool) ->
         await cluster[other].config.set("ledger", 1, timeout=20.0)
         await cluster.wait_until(lambda: bool(failed), 5.0, "the problem is reported")
 
-        (diagnostic,) = [n for n in cluster.notes if isinstance(n.what, StorageFailed)]
+        (diagnostic,) = [n for n in cluster.notes if is_logged(n.what, "node.storage_failed")]
         assert diagnostic.node == victim
         assert "input/output error" in failed[0]
         found = cluster[victim].statistics()

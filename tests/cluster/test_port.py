@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from microos._base.limits import NAME_LENGTH
 from microos._base.types import Address
 from microos._cluster import port
-from microos._cluster.diagnostics import AddressGuessed, RandomPortChosen
 from microos._cluster.local_node import LocalNode, open_local_node
 from microos._net.system import SystemNetwork, source_address
 from microos._node.open import opener
 from microos._storage.memory import MemoryDisk
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -77,7 +77,9 @@ def choose(
     )
     chosen.validate()
     bind, advertise = chosen._port_ranges()
-    return (advertise.host or bind.host) + "?" * any(isinstance(e, AddressGuessed) for e in events)
+    return (advertise.host or bind.host) + "?" * any(
+        is_logged(e, "node.address_guessed") for e in events
+    )
 
 
 @pytest.mark.parametrize(
@@ -212,7 +214,9 @@ def test_processes_share_a_port_range_until_it_is_exhausted() -> None:
 
         assert [node.address.port for node in (daemon, first, second)] == [17946, 17947, 17949]
         assert first.address.host == "203.0.113.1"
-        assert [e.port for e in events if isinstance(e, RandomPortChosen)] == [script.address.port]
+        assert [e.fields["port"] for e in events if is_logged(e, "node.random_port")] == [
+            script.address.port
+        ]
         assert first.name == f"stock-web1-{first.node_id[:8]}"
         assert script.name == f"client-web1-{script.node_id[:8]}"
         assert daemon.name == f"node-web1-{daemon.node_id[:8]}"

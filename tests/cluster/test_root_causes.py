@@ -12,13 +12,7 @@ import pytest
 import trio
 
 from microos._base.types import Address
-from microos._cluster.diagnostics import (
-    DiskFull,
-    DiskWritable,
-    NodeNotReady,
-    NodeReady,
-    OtherClusterRejected,
-)
+from microos._cluster.diagnostics import DiskFull, DiskWritable, NodeReady
 from microos._net.diagnostics import DuplicateNodeId
 from microos._node.open import open_in_runtime
 from microos._telemetry.log_record import record_of
@@ -27,6 +21,7 @@ from microos.ring.diagnostics import ReplicasLost
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -35,11 +30,11 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 def logged(cluster: Cluster, number: int, since: float = 0.0) -> list[str]:
     """Return the reasons that a node has logged for not being ready."""
     return [
-        diagnostic.what.reason
+        diagnostic.what.fields["reason"]
         for diagnostic in cluster.notes
         if diagnostic.node == number
         and diagnostic.at >= since
-        and isinstance(diagnostic.what, NodeNotReady)
+        and is_logged(diagnostic.what, "node.not_ready")
     ]
 
 
@@ -227,9 +222,9 @@ def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
         assert clusters[0] == old
         assert clusters[1] == clusters[2]
         named = [
-            (diagnostic.node, {diagnostic.what.ours, diagnostic.what.theirs})
+            (diagnostic.node, {diagnostic.what.fields["ours"], diagnostic.what.fields["theirs"]})
             for diagnostic in cluster.notes
-            if isinstance(diagnostic.what, OtherClusterRejected)
+            if is_logged(diagnostic.what, "node.other_cluster")
         ]
         if not boots_last:
             assert clusters[1] == old

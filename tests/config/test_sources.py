@@ -24,10 +24,10 @@ from microos._base.codec import encode
 from microos.config import _sources as sources
 from microos.config._config import Config
 from microos.config._layers import ConfigSource
-from microos.config._resolver import ConfigSourceRecovered
 from microos.config._sources import FileReader, UrlReader
 from microos.settings import Settings
 from microos.settings._settings import tune
+from tests.log_events import is_logged
 
 pytestmark = [pytest.mark.proc]
 
@@ -108,9 +108,9 @@ async def test_files_are_reloaded_and_a_broken_one_keeps_its_last_good_values(
         assert "refused" in url.error
         assert [source.state for source in config.sources()[:3]] == ["ok"] * 3
         recovered = [
-            diagnostic.source
+            diagnostic.fields["source"]
             for diagnostic in diagnostics
-            if isinstance(diagnostic, ConfigSourceRecovered)
+            if is_logged(diagnostic, "config.source_recovered")
         ]
         # The first file may have been read while it was half written.
         assert [name for name in recovered if name != str(file)] == [str(missing), str(other)]

@@ -7,8 +7,8 @@ import pytest
 from microos.event._chunk import EventChunk
 from microos.event._log import EventLog
 from microos.event._machine import ClosedChunk
-from microos.event._transient import MessageFailed
 from microos.service._service import Service
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 
@@ -54,6 +54,6 @@ def test_a_group_waits_for_temporarily_unavailable_events(
     failures = [
         diagnostic.what
         for diagnostic in cluster.notes
-        if isinstance(diagnostic.what, MessageFailed)
+        if is_logged(diagnostic.what, "messages.message_failed")
     ]
-    assert any("older events were skipped" in failure.error for failure in failures)
+    assert any("older events were skipped" in failure.fields["error"] for failure in failures)

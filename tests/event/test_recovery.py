@@ -13,25 +13,16 @@ import trio
 import microos
 from microos import Event, Service, Settings
 from microos._base import limits
-from microos.event._subscriber import (
-    PROBE_INTERVAL,
-    PROBE_TIMEOUT,
-    ConsumersResumed,
-    ConsumersStalled,
-    GroupCreated,
-)
+from microos.event._subscriber import PROBE_INTERVAL, PROBE_TIMEOUT
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_events import SETTINGS, TTL, Group, Run, joined, key_of, members
+from tests.log_events import logged_fields
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.system
 
 HANDOVER = PROBE_INTERVAL + 2 * PROBE_TIMEOUT + 2.0
 """Seconds until a stalled consumer has left, including one command that times out locally."""
-
-
-def diagnostics(cluster: Cluster, kind: type[Any]) -> list[Any]:
-    return [diagnostic.what for diagnostic in cluster.notes if isinstance(diagnostic.what, kind)]
 
 
 async def settled(cluster: Cluster, *groups: Group) -> None:
@@ -82,8 +73,8 @@ def test_new_group_logs_its_backlog_and_skips_old_platform_events() -> None:
         assert Counter(topics["mixed"]) == {"order.placed": 3, "microos.config.changed": 1}
         assert (len(topics["platform"]), len(topics["history"])) == (1, 2)
         backlogs = sorted(
-            (diagnostic.group, diagnostic.backlog)
-            for diagnostic in diagnostics(cluster, GroupCreated)
+            (diagnostic["group"], diagnostic["backlog"])
+            for diagnostic in logged_fields(cluster, "event.group_created")
         )
         assert backlogs == [("history", 1), ("mixed", 3), ("platform", 0)]
 
@@ -209,7 +200,7 @@ def test_consumer_with_a_bad_disk_leaves_after_its_handlers_and_rejoins(
         await topic.publish_many(range(90))
 
         await cluster.sleep(HANDOVER)
-        assert len(diagnostics(cluster, ConsumersStalled)) == 1
+        assert len(logged_fields(cluster, "event.consumers_stalled")) == 1
         assert "n3" in await consumers(cluster, 0), "its handler is still running"
         assert -2 not in group.values
         assert is_alone or len(group.runs) > 80, "its idle partitions have moved"
@@ -219,7 +210,9 @@ def test_consumer_with_a_bad_disk_leaves_after_its_handlers_and_rejoins(
         assert len(group.runs) == (1 if is_alone else 92)
 
         cluster.disk(3, **{fault: False})
-        await cluster.wait_until(lambda: bool(diagnostics(cluster, ConsumersResumed)), 30.0)
+        await cluster.wait_until(
+            lambda: bool(logged_fields(cluster, "event.consumers_resumed")), 30.0
+        )
         await cluster.sleep(3.0)
         await topic.publish(90, key=key_of(cluster, 3))
         await cluster.sleep(2.0)

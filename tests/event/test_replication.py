@@ -9,12 +9,11 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._cluster.diagnostics import HandoverIncomplete, InMemoryDataDropped
 from microos.errors import NoQuorumError
 from microos.event import _machine as machine
-from microos.event._replication import EventsUnavailable
 from microos.settings import Settings
 from microos.settings._settings import tune
+from tests.log_events import logged_fields
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -55,10 +54,6 @@ async def publish(cluster: Cluster) -> None:
 
 async def events(cluster: Cluster, number: int) -> list[int]:
     return [event.value for event in await cluster[number].event.search("order.*", limit=1000)]
-
-
-def diagnostics(cluster: Cluster, kind: type) -> list[Any]:
-    return [diagnostic.what for diagnostic in cluster.notes if isinstance(diagnostic.what, kind)]
 
 
 @DIRECTORIES
@@ -109,7 +104,7 @@ def test_old_nodes_that_stop_together_hand_over_events_and_votes(
 
         await stop_together(cluster, range(4))
 
-        assert not diagnostics(cluster, HandoverIncomplete)
+        assert not logged_fields(cluster, "node.handover_incomplete")
         assert await cluster[4].config.set("limit", 2, timeout=20.0) == 2
         cluster.partition([4], [5], [6])
         assert await events(cluster, 5) == list(range(COUNT))
@@ -134,14 +129,19 @@ def test_a_node_without_a_data_directory_takes_the_newest_events(
 
         await cluster[1].wait_ready(1.0)
         assert await events(cluster, 1) == retained
-        assert not diagnostics(cluster, InMemoryDataDropped)
+        assert not logged_fields(cluster, "node.in_memory_data_dropped")
         await cluster[1].config.set("limit", 1)
         await cluster.stop(1)
-        dropped = [diagnostic.feature for diagnostic in diagnostics(cluster, InMemoryDataDropped)]
+        dropped = [
+            diagnostic["feature"]
+            for diagnostic in logged_fields(cluster, "node.in_memory_data_dropped")
+        ]
         assert dropped == ["config", "events"]
 
     cluster = run_cluster(scenario, 2, seeds=1, first=0, settings=SETTINGS)
-    assert not diagnostics(cluster, EventsUnavailable) + diagnostics(cluster, HandoverIncomplete)
+    assert not logged_fields(cluster, "event.events_unavailable") + logged_fields(
+        cluster, "node.handover_incomplete"
+    )
 
 
 def test_events_that_no_live_node_holds_are_reported_and_fetched_later() -> None:
@@ -153,7 +153,7 @@ def test_events_that_no_live_node_holds_are_reported_and_fetched_later() -> None
         cluster.crash(0)
 
         await cluster[1].wait_ready(30.0)
-        assert len(diagnostics(cluster, EventsUnavailable)) == 1
+        assert len(logged_fields(cluster, "event.events_unavailable")) == 1
 
         cluster.set_fault_profile()
         cluster.restart(0)

@@ -10,13 +10,13 @@ import pytest
 import trio
 
 from microos._base.codec import encode
-from microos._cluster.diagnostics import InternalError
 from microos.errors import ConflictError, MicroosError, NoQuorumError
 from microos.kv._driver import StoreDriver
 from microos.ring.entry import name_of, version_of, visible_version_of
 from microos.ring.messages import CoordinateRequest
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import Settings
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -103,7 +103,7 @@ def test_an_exception_while_sending_fails_only_one_request(monkeypatch: pytest.M
         monkeypatch.setattr(kernel.calls, "post", post)
 
         assert cluster[0].statistics().counters["internal_errors"] == number // 5 > 5
-        assert any(isinstance(diagnostic.what, InternalError) for diagnostic in cluster.notes)
+        assert any(is_logged(diagnostic.what, "*.internal_error") for diagnostic in cluster.notes)
         for value in range(50):
             await things.put(f"k{value}", value)
             assert await things.get(f"k{value}") == value

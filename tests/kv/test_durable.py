@@ -11,11 +11,10 @@ import trio
 import microos
 from microos import ConflictError, LimitError, RejectedError, Settings
 from microos._base import limits
-from microos._cluster.diagnostics import InMemoryDataDropped
 from microos.kv._bucket import Bucket
 from microos.settings._settings import tune
 from tests.acceptance.test_client import start_client
-from tests.kv.test_handover import reported
+from tests.log_events import logged_fields
 from tests.sim.scenario import Cluster, run_cluster
 from tests.sim.workloads.node_durable import KEYS, DurableHistory
 
@@ -284,7 +283,10 @@ def test_the_last_node_warns_if_it_drops_restored_buckets(has_data_dir: bool) ->
         await cluster[0].restore(backups[0])
         await cluster.stop(0)
 
-        dropped = [diagnostic.feature for diagnostic in reported(cluster, InMemoryDataDropped)]
+        dropped = [
+            diagnostic["feature"]
+            for diagnostic in logged_fields(cluster, "node.in_memory_data_dropped")
+        ]
         assert dropped == ([] if has_data_dir else ["durable buckets"])
 
     run_cluster(original, 1)

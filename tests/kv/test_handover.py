@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import trio
 
-from microos._cluster.diagnostics import HandoverIncomplete, InMemoryDataDropped, NodeDraining
 from microos.errors import LimitError, NoQuorumError, UncertainError
 from microos.settings import Settings
 from microos.settings._settings import tune
+from tests.log_events import logged_fields
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -47,10 +47,6 @@ async def read(cluster: Cluster, values: dict[str, bytes]) -> dict[str, bytes]:
     return await cluster.nodes[-1].kv.bucket("things", bytes).get_many(list(values), timeout=30.0)
 
 
-def reported(cluster: Cluster, kind: type) -> list[Any]:
-    return [diagnostic.what for diagnostic in cluster.notes if isinstance(diagnostic.what, kind)]
-
-
 @pytest.mark.parametrize("in_memory", [True, False])
 def test_old_nodes_that_stop_together_wait_for_new_ones_that_are_not_ready(in_memory: bool) -> None:
     """The transfer outlasts `stall_timeout` several times, and no slot completes for most of it."""
@@ -69,8 +65,12 @@ def test_old_nodes_that_stop_together_wait_for_new_ones_that_are_not_ready(in_me
     settings = SLOW.replace(shutdown={"stall_timeout": 6.0})
     cluster = run_cluster(scenario, 6, first=0, settings=settings)
 
-    assert max(diagnostic.seconds for diagnostic in reported(cluster, NodeDraining)) > 15.0
-    assert not reported(cluster, HandoverIncomplete) + reported(cluster, InMemoryDataDropped)
+    assert (
+        max(diagnostic["seconds"] for diagnostic in logged_fields(cluster, "node.draining")) > 15.0
+    )
+    assert not logged_fields(cluster, "node.handover_incomplete") + logged_fields(
+        cluster, "node.in_memory_data_dropped"
+    )
 
 
 def test_small_slots_move_concurrently() -> None:
@@ -172,8 +172,8 @@ def test_a_node_without_room_for_its_replicas_is_not_ready_and_takes_nothing_ove
     small = settings.replace(kv={"memory": 1024 * 1024})
     cluster = run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
 
-    (incomplete,) = reported(cluster, HandoverIncomplete)
-    assert incomplete.reason.endswith(
+    (incomplete,) = logged_fields(cluster, "node.handover_incomplete")
+    assert incomplete["reason"].endswith(
         "no progress for 8 s: the kv.memory limit has been reached on n1"
     )
 
@@ -191,7 +191,7 @@ def test_one_node_without_room_does_not_hold_up_the_others() -> None:
 
     cluster = run_cluster(scenario, 4, first=3, settings=Settings.lan())
 
-    assert not reported(cluster, HandoverIncomplete)
+    assert not logged_fields(cluster, "node.handover_incomplete")
 
 
 def test_a_store_at_its_memory_limit_survives_a_rolling_restart() -> None:
@@ -226,9 +226,9 @@ def test_a_partition_during_the_handover_is_an_error_and_not_the_end_of_the_clus
 
     cluster = run_cluster(scenario, 3, settings=SLOW)
 
-    (incomplete,) = reported(cluster, HandoverIncomplete)
-    assert incomplete.at_risk == "4 keys in 1024 slots"
-    assert "no progress for 30 s" in incomplete.reason
+    (incomplete,) = logged_fields(cluster, "node.handover_incomplete")
+    assert incomplete["at_risk"] == "4 keys in 1024 slots"
+    assert "no progress for 30 s" in incomplete["reason"]
 
 
 @pytest.mark.parametrize("together", [True, False])
@@ -242,5 +242,5 @@ def test_stopping_the_whole_cluster_warns_about_the_keys_and_does_not_wait(toget
 
     cluster = run_cluster(scenario, 5, seeds=5, settings=SLOW)
 
-    assert reported(cluster, InMemoryDataDropped)
-    assert not reported(cluster, HandoverIncomplete)
+    assert logged_fields(cluster, "node.in_memory_data_dropped")
+    assert not logged_fields(cluster, "node.handover_incomplete")

@@ -14,10 +14,11 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._cluster.membership.health import STATE_HEALTH
 from microos._node.node import Node
+from microos._telemetry.log_record import LogRecord
 from microos.gossip.messages import UserState, decode_datagram
-from microos.monitor._checks import CheckFailed, CheckPassed
 from microos.service._service import Service
 from tests.acceptance.work import AGAIN, Calls, Work, fail_unavailable
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -209,11 +210,23 @@ def test_check_results_become_states_diagnostics_and_log_events() -> None:
     ]
     states = ["passing", "warning", "warning", "warning", "warning", "passing", "warning"]
     assert [state for state, _ in found["shared"]] == states
-    events = [diagnostic.what for diagnostic in cluster.notes if diagnostic.source == "monitor"]
-    assert [event for event in events if getattr(event, "check", "") == "shop.patient"] == [
-        CheckFailed("shop.patient", "critical", "OSError"),
-        CheckFailed("shop.patient", "warning", "slow"),
-        CheckPassed("shop.patient"),
+    checks = [
+        note.what
+        for note in cluster.notes
+        if is_logged(note.what, "monitor.check_failed", "monitor.check_passed")
+    ]
+    assert [each for each in checks if each.fields["check"] == "shop.patient"] == [
+        LogRecord(
+            "warning",
+            "monitor.check_failed",
+            {"check": "shop.patient", "state": "critical", "reason": "OSError"},
+        ),
+        LogRecord(
+            "warning",
+            "monitor.check_failed",
+            {"check": "shop.patient", "state": "warning", "reason": "slow"},
+        ),
+        LogRecord("info", "monitor.check_passed", {"check": "shop.patient"}),
     ]
 
 

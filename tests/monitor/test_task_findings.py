@@ -10,11 +10,10 @@ import trio
 import microos
 from microos import LimitError, Service, Settings
 from microos._node.node import Node
-from microos.sync._leader_task import ElectionDenied
-from microos.task._scheduler import TaskUnknown
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_tasks import GROUP, mailer, on_machine, send
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -36,14 +35,14 @@ def test_waiting_tasks_are_a_backlog_but_running_ones_are_not() -> None:
         cluster.start(3, client=True)
         await cluster.sleep(25.0)
         assert await found(node) == []
-        assert not any(isinstance(note.what, TaskUnknown) for note in cluster.notes)
+        assert not any(is_logged(note.what, "task.task_unknown") for note in cluster.notes)
 
         queued = await node.tasks.enqueue(send, 2)
         unknown = await node.tasks.enqueue(microos.remote("mailer.old", returns=int))
         await cluster.sleep(25.0)
         backlogs = ["task_backlog mailer.send", "task_backlog mailer.old"]
         assert await found(node) == await found(cluster[3]) == backlogs
-        assert sum(isinstance(note.what, TaskUnknown) for note in cluster.notes) == 1
+        assert sum(is_logged(note.what, "task.task_unknown") for note in cluster.notes) == 1
 
         assert await queued.cancel()
         assert await unknown.cancel()
@@ -149,7 +148,9 @@ def test_a_policy_hides_no_backlog_and_a_schedule_that_it_denies_is_reported() -
         problems = {each.check: each.problem for each in await node._health.findings(1, probe=True)}
 
         assert "mailer.send" in problems["task_backlog"]
-        denials = [note.what for note in cluster.notes if isinstance(note.what, ElectionDenied)]
-        assert "lock.write/reports.digest" in denials[0].reason
+        denials = [
+            note.what for note in cluster.notes if is_logged(note.what, "sync.election_denied")
+        ]
+        assert "lock.write/reports.digest" in denials[0].fields["reason"]
 
     run_cluster(scenario, 2, first=0, settings=SETTINGS, services=on_machine(1, [reports]))

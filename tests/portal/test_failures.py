@@ -22,8 +22,9 @@ from microos import aio, blocking
 from microos._base.task_pool import IDLE_MAX
 from microos._cluster.calls.streams import TIME_SLICE
 from microos._execution.portal import threads
-from microos._execution.portal.threads import ThreadsStuck
+from microos._telemetry.log_record import LogRecord
 from microos.testing import eventually
+from tests.log_events import is_logged
 
 pytestmark = pytest.mark.slow
 
@@ -142,10 +143,10 @@ def test_an_abandoned_handler_releases_its_thread() -> None:
 
 def test_handlers_that_never_return_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "STUCK_AFTER", 0.5)
-    stuck: list[object] = []
+    stuck: list[LogRecord] = []
 
     def observe(source: str, diagnostic: object) -> None:
-        if isinstance(diagnostic, ThreadsStuck):
+        if is_logged(diagnostic, "node.threads_stuck"):
             stuck.append(diagnostic)
 
     def outcome() -> str:
@@ -164,7 +165,7 @@ def test_handlers_that_never_return_are_reported(monkeypatch: pytest.MonkeyPatch
                 node.call(hang, timeout=0.1)
         while "all 2 worker threads on this instance" not in outcome():
             pass
-        assert stuck == [ThreadsStuck(2)]
+        assert [each.fields["threads"] for each in stuck] == [2]
         may_end.set()
         while outcome() != "4":
             pass

@@ -14,8 +14,9 @@ from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._security.access import Authorizer, Identity
+from microos._telemetry.log_record import LogRecord
 from microos.errors import OverloadedError, UnauthorizedError
-from microos.service._protection import RateLimit, RateLimiter, RateLimitKeysEvicted, key_function
+from microos.service._protection import RateLimit, RateLimiter, key_function
 from microos.service._service import Service
 from microos.service._types import HandlerParameter
 from tests.service.nodes import Node, Sent
@@ -144,7 +145,8 @@ def test_memory_is_bounded_without_freeing_a_busy_key(monkeypatch: pytest.Monkey
         limiter.turn(key * 20.0, inf, key)
 
     assert len(limiter._due) == 1
-    assert events == [RateLimitKeysEvicted("a.b", 10)]
+    fields = {"endpoint": "a.b", "keys": 10}
+    assert events == [LogRecord("warning", "service.rate_limit_keys_evicted", fields)]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,8 @@ from microos.router._call import current_deadline
 from microos.service._current import Call, current_call
 from microos.service._remote import contract_of
 from microos.service._service import Service
-from microos.service._serving import HandlerCall, HandlerFailed, Middleware, Proceed
+from microos.service._serving import HandlerCall, Middleware, Proceed
+from tests.log_events import is_logged
 from tests.service.nodes import Node, Sent
 
 shop = Service("shop")
@@ -189,13 +190,13 @@ async def test_other_exceptions_become_remote_errors_with_a_logged_id(
     assert caught.value.facts == {"type": kind, "id": "000000000001"}
     assert caught.value.__cause__ is ERRORS[how]
     (diagnostic,) = node.diagnostics
-    assert isinstance(diagnostic, HandlerFailed)
-    assert (diagnostic.endpoint, diagnostic.id, diagnostic.error) == (
+    assert is_logged(diagnostic, "service.handler_failed")
+    assert (diagnostic.fields["endpoint"], diagnostic.fields["id"], diagnostic.fields["error"]) == (
         "shop.fail",
         "000000000001",
         text,
     )
-    assert "in fail" in diagnostic.traceback
+    assert "in fail" in diagnostic.fields["traceback"]
 
 
 async def test_each_failure_has_its_own_id() -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 from microos._base.types import Index
 from microos._cluster.consensus.feed.streamer import BATCH_INTERVAL, FEED_WAIT
+from microos._telemetry.log_record import kind_of
 from microos.ring.core import StoreCore
 from microos.ring.ring import ReplicaOwner
 from microos.testing._sim.machine import SimulatedMachine
@@ -95,7 +96,7 @@ class Layer:
     def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
         """Record a diagnostic event from a machine's current process."""
         self.columns.add(machine.name, machine.boot, source, what)
-        kind = what.partition(" ")[0] if isinstance(what, str) else type(what).__name__
+        kind = what.partition(" ")[0] if isinstance(what, str) else kind_of(what)
         self.sim.sometimes(f"{source}.{kind}")
         self.sim.trace("note", machine.name, f"{source}.{kind}")
 

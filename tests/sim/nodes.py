@@ -13,7 +13,6 @@ import trio
 
 from microos._base.types import FencingToken, NodeId
 from microos._cluster.consensus.member.group import MemberGroup
-from microos._cluster.diagnostics import HandoverIncomplete, InternalError
 from microos._node.node import Node
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
@@ -30,6 +29,7 @@ from microos.testing._sim.machine import PORT, NodeMachine, SimulatedMachine
 from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import BREAKAGES
 from microos.testing._sim.simulation import FAULT, SECOND
+from tests.log_events import is_logged
 from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.near_cache import STALENESS
 from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
@@ -404,9 +404,9 @@ class NodesSimulation(Layer):
 
     def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
         super().note(machine, source, what)
-        if isinstance(what, InternalError):
-            self.sim.fail("exception", machine.name, what.traceback)
-        if isinstance(what, HandoverIncomplete) and self.config.ballast:
+        if is_logged(what, "*.internal_error"):
+            self.sim.fail("exception", machine.name, what.fields["traceback"])
+        if is_logged(what, "node.handover_incomplete") and self.config.ballast:
             self.sim.fail("safety", "rollout.handover", f"{machine.name}: {what}")
 
     # Faults.

@@ -14,11 +14,11 @@ from microos._execution.current_node import current_node
 from microos.errors import UnavailableError
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.sync._leader_task import LeaderTaskEnded, LeaderTaskStarted
 from microos.sync._lock import Lease
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.simulation import SECOND
 from tests.acceptance.test_client import start_client
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -162,13 +162,13 @@ def test_a_leader_task_runs_on_one_node_at_a_time_despite_any_failure(seed: int)
     cluster = run_cluster(scenario, 3, seed=seed, settings=SETTINGS, services=ledger, first=0)
 
     assert set(ledger.runs.values()) == {1}
-    started = [n for n in cluster.notes if isinstance(n.what, LeaderTaskStarted)]
-    ended = [n.what for n in cluster.notes if isinstance(n.what, LeaderTaskEnded)]
+    started = [n for n in cluster.notes if is_logged(n.what, "sync.leader_task_started")]
+    ended = [n.what for n in cluster.notes if is_logged(n.what, "sync.leader_task_ended")]
     assert len(started) == len(ledger.runs)
-    (failed,) = [each for each in ended if "no connection" in each.reason]
-    assert "in audit" in failed.traceback
+    (failed,) = [each for each in ended if "no connection" in each.fields["reason"]]
+    assert "in audit" in failed.fields["traceback"]
     # Of the other terms, one is still running, and two ended with a crash.
-    assert sum("LeaseLostError" in each.reason for each in ended) == len(ledger.runs) - 4
+    assert sum("LeaseLostError" in each.fields["reason"] for each in ended) == len(ledger.runs) - 4
 
 
 def test_a_node_that_stops_resigns_first() -> None:

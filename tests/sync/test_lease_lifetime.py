@@ -10,14 +10,13 @@ import msgspec
 import pytest
 
 from microos import Event, LeaseLostError, NoQuorumError, Service, Settings
-from microos._cluster.consensus.sessions.driver import EventLoopHung
-from microos._cluster.shutdown.leases import GracePeriodExceeded
 from microos._execution.portal.portal import Portal
 from microos._execution.portal.proxy import Adapter
 from microos._execution.portal.threads import BlockingFrontEnd
 from microos.event._record import PARTITIONS, key_hash
 from microos.sync._lock import Lease
 from tests.acceptance.test_client import start_client
+from tests.log_events import logged_fields
 from tests.sim.application import FrontEnd, SimulatedApplication
 from tests.sim.scenario import Cluster
 
@@ -112,13 +111,6 @@ class Shop:
         await self.cluster.wait_until(lambda: (what, machine) in self.runs, 60.0, what)
         return self.runs[what, machine]
 
-    def diagnostics(self, kind: type) -> list[Any]:
-        return [
-            diagnostic.what
-            for diagnostic in self.cluster.notes
-            if isinstance(diagnostic.what, kind)
-        ]
-
 
 def test_each_lease_moves_as_soon_as_its_own_code_has_finished() -> None:
     shop = Shop("threads", **{"lock": 3.0, "leader": 5.0, "slow event": 7.0})
@@ -141,7 +133,7 @@ def test_each_lease_moves_as_soon_as_its_own_code_has_finished() -> None:
             assert ended is not None and ended <= began < ended + PROMPTLY
         assert ("slow event", NEW) not in shop.runs
         await cluster.wait_until(lambda: not cluster.machines[OLD].running, 1.0)
-        assert not shop.diagnostics(GracePeriodExceeded)
+        assert not logged_fields(shop.cluster, "node.grace_period_exceeded")
 
     shop.cluster.run(scenario)
 
@@ -159,8 +151,8 @@ def test_leases_expire_if_their_code_outlasts_the_grace_period() -> None:
             began = (await shop.wait_for(what, NEW)).began - shop.origin
             assert GRACE + TTL / 2 < began < GRACE + TTL + PROMPTLY
         assert shop.runs["slow event", NEW].attempt == 1
-        (diagnostic,) = shop.diagnostics(GracePeriodExceeded)
-        assert set(diagnostic.leases) == {"leadership 'shop.lead'", "partitions of group 'shop'"}
+        (diagnostic,) = logged_fields(shop.cluster, "node.grace_period_exceeded")
+        assert set(diagnostic["leases"]) == {"leadership 'shop.lead'", "partitions of group 'shop'"}
 
     shop.cluster.run(scenario)
 
@@ -225,7 +217,7 @@ def test_a_hung_event_loop_loses_its_leases_when_they_expire() -> None:
             await shop.publish(key, key)
         assert TTL / 2 < (await shop.wait_for("leader", NEW)).began - shop.origin < TTL + PROMPTLY
         assert [(await shop.wait_for(key, NEW)).attempt for key in KEYS] == [1] * len(KEYS)
-        assert shop.diagnostics(EventLoopHung)
+        assert logged_fields(shop.cluster, "node.event_loop_hung")
 
         # It competes for no lease while it is hung, and for all of them afterwards.
         await cluster.stop(NEW)

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from microos import Service, Settings
-from microos.task._cron import CronTicksSkipped
 from microos.task._machine import TaskMachine
 from microos.task._summary import ScheduleStatus
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -143,9 +143,11 @@ def test_after_an_outage_only_the_last_tick_runs_and_only_within_the_catch_up_wi
 
     cluster = run_cluster(scenario, 1, services=shop.services)
 
-    assert [n.what.count for n in cluster.notes if isinstance(n.what, CronTicksSkipped)] == [
-        3 - runs
-    ]
+    assert [
+        n.what.fields["count"]
+        for n in cluster.notes
+        if is_logged(n.what, "task.cron_ticks_skipped")
+    ] == [3 - runs]
 
 
 def test_a_schedule_survives_a_clock_that_was_a_year_ahead() -> None:

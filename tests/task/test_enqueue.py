@@ -6,9 +6,7 @@ from typing import Any
 import pytest
 
 from microos import RejectedError, RemoteError, Service, current_node, testing
-from microos._cluster.diagnostics import InMemoryDataDropped
-from microos.event._transient import MessageFailed
-from tests.kv.test_handover import reported
+from tests.log_events import logged_fields
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -41,7 +39,9 @@ def test_mistakes_are_reported_to_the_code_that_enqueues() -> None:
         # The outer task has run, so it must not be held as if its own signature had changed.
         with pytest.raises(RemoteError):
             await (await tasks.enqueue(forward, "7", id="f-7")).result()
-        assert reported(cluster, MessageFailed)[0].error.startswith("task f-7 (event ")
+        assert logged_fields(cluster, "messages.message_failed")[0]["error"].startswith(
+            "task f-7 (event "
+        )
 
     run_cluster(scenario, 1, services=lambda _: [mailer])
 
@@ -54,7 +54,11 @@ def test_the_last_node_warns_about_the_tasks_that_it_drops(has_data_dir: bool) -
         await cluster[0].tasks.enqueue(send, 1)
         await (await cluster[0].tasks.enqueue(send, 2)).cancel()
         await cluster.stop(0)
-        dropped = [d.data for d in reported(cluster, InMemoryDataDropped) if d.feature == "tasks"]
+        dropped = [
+            d["data"]
+            for d in logged_fields(cluster, "node.in_memory_data_dropped")
+            if d["feature"] == "tasks"
+        ]
         assert dropped == ([] if has_data_dir else ["1 unfinished task"])
 
     run_cluster(scenario, 1, first=0)

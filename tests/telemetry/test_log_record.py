@@ -6,7 +6,7 @@ import pytest
 
 from microos._base.types import Address, BootId, NodeId, Revision
 from microos._node.open import _make_observer
-from microos._telemetry.log_record import NAMES_MAX, record_of
+from microos._telemetry.log_record import NAMES_MAX, log_event, record_of
 from microos.gossip.diagnostics import GossipStalled, MemberDied, MemberJoined, MemberReaped
 from microos.raft.diagnostics import ConfigurationChanged
 from microos.raft.entry import Configuration
@@ -55,3 +55,14 @@ def test_nodes_are_still_logged_by_name_after_many_workers_have_been_recycled(
         observe("gossip", MemberDied(NodeId(node_id), BootId(1), refused=True))
 
     assert [line.split()[1] for line in caplog.messages] == ["node=daemon", "node=worker"]
+
+
+def test_a_logged_line_shows_members_by_name(caplog: pytest.LogCaptureFixture) -> None:
+    observe = _make_observer(None)
+    observe("gossip", MemberJoined(NodeId("3f"), "daemon", Address("127.0.0.1", 7946)))
+    caplog.clear()
+
+    log_event(observe, "warning", "node.example", node=NodeId("3f"), leases=("a", "b"))
+
+    assert caplog.messages == ["node.example node=daemon leases=a,b"]
+    assert caplog.records[0].levelname == "WARNING"

@@ -27,7 +27,8 @@ from microos._telemetry.span import Span, SpanEvent
 from microos.errors import SettingsError
 from microos.settings import TraceSettings
 from microos.trace import _otel as otel
-from microos.trace._export import ATTEMPTS_MAX, ExportFailed, exporters_of, start_exporter
+from microos.trace._export import ATTEMPTS_MAX, exporters_of, start_exporter
+from tests.log_events import is_logged
 from tests.proc.processes import Processes, eventually
 from tests.servers.unauthorized import unauthorized_server
 from tests.spans import new_recorder
@@ -212,7 +213,8 @@ def test_every_exporter_retries_a_rejected_trace_and_loses_nothing(
         for span in SPANS
     ]
     assert [read(body) for _, _, body in server.requests] == [expected[:2], expected[2:]]
-    assert [type(diagnostic) for diagnostic in diagnostics] == [ExportFailed]
+    (diagnostic,) = diagnostics
+    assert is_logged(diagnostic, "traces.export_failed")
 
 
 def failed_order(**urls: str) -> None:
@@ -340,7 +342,8 @@ def test_a_missing_server_delays_nothing_and_is_reported() -> None:
     exporter._thread.join()
 
     ((source, diagnostic),) = diagnostics
-    assert (source, type(diagnostic)) == ("traces", ExportFailed)
+    assert source == "traces"
+    assert is_logged(diagnostic, "traces.export_failed")
 
 
 def test_a_trace_that_the_server_rejects_does_not_stop_the_others(

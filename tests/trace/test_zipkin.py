@@ -17,7 +17,7 @@ from microos._telemetry import background_sender
 from microos._telemetry.span import Span
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import TraceSettings
-from microos.trace._export import ATTEMPTS_MAX, ExportFailed, ExportsDropped, exporters_of
+from microos.trace._export import ATTEMPTS_MAX, exporters_of
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.proc.processes import eventually
 from tests.servers.collectors import Zipkin
@@ -181,5 +181,5 @@ def test_traces_are_buffered_while_zipkin_is_down(
     eventually(lambda: len(logged) == 2, "the loss is logged")
     exporter.stop()
     exporter._thread.join()
-    assert [type(each) for each in logged] == [ExportFailed, ExportsDropped]
-    assert logged[1].count == 4
+    assert [each.event for each in logged] == ["traces.export_failed", "traces.exports_dropped"]
+    assert logged[1].fields["count"] == 4

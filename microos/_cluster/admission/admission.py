@@ -26,7 +26,6 @@ import hashlib
 from collections.abc import Collection
 from math import inf
 
-import msgspec
 import trio
 
 from microos._base.codec import encode
@@ -68,6 +67,7 @@ from microos._security.access import AuditContext, Authorizer
 from microos._security.join_token import SECRET_SIZE, JoinToken
 from microos._security.keyring import key_id
 from microos._storage.files import write_small
+from microos._telemetry.log_record import log_event
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -92,15 +92,6 @@ COMMIT_TIMEOUT = 1.5
 
 REMOVE_AFTER = 600.0
 """Seconds a node without a data directory may be offline before it needs a new join token."""
-
-
-class RevocationApplied(msgspec.Struct, frozen=True):
-    """A member's credentials were revoked."""
-
-    _logged_as = ("warning", "revoked")
-
-    node: str
-    name: str
 
 
 class AdmissionController:
@@ -152,7 +143,13 @@ class AdmissionController:
                     self._directory.forget(member.node_id)
                 if member.node_id not in self._revoked:
                     self._revoked[member.node_id] = None
-                    self._runtime.observe("cluster", RevocationApplied(member.node_id, member.name))
+                    log_event(
+                        self._runtime.observe,
+                        "warning",
+                        "cluster.revoked",
+                        node=member.node_id,
+                        name=member.name,
+                    )
         self._must_save = True
         self._awake.set()
         if self.keys.secrets.version > version:

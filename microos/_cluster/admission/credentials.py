@@ -36,6 +36,7 @@ from microos._net.wire import FLAG_ADMISSION, pack_preface
 from microos._security.keyring import Keyring, key_id, parse_keys
 from microos._storage.disk import Disk
 from microos._storage.files import read_small, write_small
+from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError, StorageError, UnauthorizedError, UnavailableError
 from microos.settings import Settings
 
@@ -87,14 +88,6 @@ class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
             if member.key == public:
                 return member
         raise UnauthorizedError(REJECTIONS["unregistered"], reason="unregistered")
-
-
-class AdmissionRequested(msgspec.Struct, frozen=True):
-    """This machine is asking a member to admit it to the cluster."""
-
-    _logged_as = ("info", "admitting")
-
-    address: str
 
 
 _decode_credentials: Decoder[MemberCredentials] = Decoder(MemberCredentials)
@@ -152,7 +145,7 @@ async def obtain_credentials(
         from microos._security.join_token import parse_token  # Most clusters use a secret.
 
         token = parse_token(settings.join_token)
-        runtime.observe("node", AdmissionRequested(token.address))
+        log_event(runtime.observe, "info", "node.admitting", address=token.address)
         cluster = await request_admission(
             runtime,
             parse_address(token.address),

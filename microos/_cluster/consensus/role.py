@@ -38,19 +38,14 @@ from microos._cluster.consensus.feed.protocol import (
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions.driver import SUBMIT
-from microos._cluster.diagnostics import (
-    ClusterEstablished,
-    DiskFull,
-    DiskWritable,
-    NodeReady,
-    StorageFailed,
-)
+from microos._cluster.diagnostics import ClusterEstablished, DiskFull, DiskWritable, NodeReady
 from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder, announce_cluster, cluster_tag
 from microos._cluster.membership.ring import RingOwnership
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.shutdown.sequence import ShutdownSequence
 from microos._net.wire import Channel
+from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, StorageError
 from microos.raft.composite import SYSTEM, CompositeMachine, MachineRestored
 from microos.raft.configuration import voters as all_voters
@@ -127,7 +122,9 @@ class RaftRole:
             recovered = await self._open(lambda: self._local.files.join(cluster))
         while recovered is not None:
             recovered = await self._hold_log(*recovered)
-        self._telemetry.emit("node", StorageFailed(self._readiness.reason()))
+        log_event(
+            self._telemetry.emit, "error", "node.storage_failed", reason=self._readiness.reason()
+        )
         self._readiness.failed.set()
 
     async def _open(self, open_log: Callable[[], Awaitable[OpenLog]]) -> Replayed:

@@ -14,8 +14,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
 from microos._base.types import Address, NodeId, is_loopback
@@ -25,6 +23,7 @@ from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.seeds import SeedResolver, is_literal
 from microos._cluster.transport import NodeTransport
 from microos._net.wire import Channel
+from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError
 from microos.gossip.core import Gossip
 from microos.gossip.members import MemberState
@@ -37,14 +36,6 @@ if TYPE_CHECKING:
 
 STATE_CLUSTER = 1
 """The gossip user state in which a member announces its `InitialCluster`, minus the voters."""
-
-
-class BootstrappedAlone(msgspec.Struct, frozen=True):
-    """This node is its own only seed, so it bootstrapped a single-node cluster."""
-
-    _logged_as = ("warning", "single_node")
-
-    seed: Address
 
 
 _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
@@ -154,7 +145,9 @@ class ClusterFinder:
         if self._settings.bootstrap == "seeds":
             is_only_seed = len(entries) == 1 and self._address in self.seeds.addresses()
             if is_only_seed and expected <= 1 and is_literal(entries[0]):
-                self._runtime.observe("bootstrap", BootstrappedAlone(self._address))
+                log_event(
+                    self._runtime.observe, "warning", "bootstrap.single_node", seed=self._address
+                )
                 return single_node_cluster(self._node, self._runtime.entropy(16))
             if len(entries) > 1 or expected:
                 seeds = SeedList(entries, expected)

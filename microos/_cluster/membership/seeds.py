@@ -14,7 +14,6 @@ import ipaddress
 from collections.abc import Mapping, Sequence
 from math import inf
 
-import msgspec
 import trio
 
 from microos._base.types import Address, is_ip_address, is_loopback, is_remote_ip, parse_address
@@ -26,14 +25,6 @@ from microos.gossip.reconnect import SEEDS_MAX, JoinOutcome, Seed
 
 SLOW_LOOKUP = 1.5
 """Seconds after which a name's first lookup is reported like a failed one."""
-
-
-class SeedsUnresolved(msgspec.Struct, frozen=True):
-    """This node joined its cluster, although some of its seeds don't resolve."""
-
-    _logged_as = ("warning", "seeds_unresolved")
-
-    problem: str
 
 
 class SeedResolver:

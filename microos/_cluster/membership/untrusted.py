@@ -33,6 +33,7 @@ from microos._cluster.membership.roster import (
 )
 from microos._cluster.membership.seeds import SeedResolver
 from microos._storage.files import write_small
+from microos._telemetry.log_record import log_event
 from microos.errors import LimitError, MicroosError, StorageError
 from microos.gossip.members import GossipMember
 from microos.rpc.messages import LONG_POLL
@@ -53,14 +54,6 @@ _PROBLEMS = REJECTIONS | {
 }
 
 _decode_changes: Decoder[MemberChanges] = Decoder(MemberChanges)
-
-
-class ClientProblem(msgspec.Struct, frozen=True):
-    """An untrusted client couldn't announce itself or save its credential. It will retry."""
-
-    _logged_as = ("warning", "client_problem")
-
-    reason: str
 
 
 class UntrustedClient:
@@ -107,7 +100,12 @@ class UntrustedClient:
                     is_lasting = isinstance(error, LimitError | StorageError)
                     if is_lasting and str(error) != self._problem:
                         self._problem = str(error)
-                        self._local.runtime.observe("node", ClientProblem(self._problem))
+                        log_event(
+                            self._local.runtime.observe,
+                            "warning",
+                            "node.client_problem",
+                            reason=self._problem,
+                        )
                 with self._clock.timeout_at(wake_at):
                     await self._changed.wait()
 

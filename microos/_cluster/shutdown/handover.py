@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from microos._cluster.diagnostics import HandoverIncomplete, InMemoryDataDropped, NodeDraining
+from microos._telemetry.log_record import log_event
 from microos.errors import ShutdownError
 from microos.settings import ShutdownSettings
 
@@ -67,7 +67,7 @@ class HandoverTracker:
         self,
         backlogs: Mapping[str, Callable[[], HandoverBacklog | None]],
         settings: ShutdownSettings,
-        emit: Callable[[object], None],
+        emit: Callable[[str, object], None],
         now: float,
     ) -> None:
         self._backlogs = backlogs
@@ -97,7 +97,15 @@ class HandoverTracker:
             for name, backlog in self._current.items():
                 if backlog.has_recipient:
                     elapsed = round(now - self._started_at, 1)
-                    self._emit(NodeDraining(name, backlog.description, elapsed, backlog.obstacle))
+                    log_event(
+                        self._emit,
+                        "info",
+                        "node.draining",
+                        feature=name,
+                        remaining=backlog.description,
+                        seconds=elapsed,
+                        obstacle=backlog.obstacle,
+                    )
 
     def reason_to_give_up(self, now: float) -> str:
         """Return `timeout` or `stalled` if the node should stop waiting, or an empty string."""
@@ -118,10 +126,24 @@ class HandoverTracker:
                 continue
             if not backlog.has_recipient:
                 cause = "no running node is available to receive the data"
-                self._emit(InMemoryDataDropped(name, backlog.description, cause))
+                log_event(
+                    self._emit,
+                    "warning",
+                    "node.in_memory_data_dropped",
+                    feature=name,
+                    data=backlog.description,
+                    reason=cause,
+                )
                 continue
             cause = self._explain(reason) + (f": {backlog.obstacle}" if backlog.obstacle else "")
-            self._emit(HandoverIncomplete(name, backlog.description, cause))
+            log_event(
+                self._emit,
+                "error",
+                "node.handover_incomplete",
+                feature=name,
+                at_risk=backlog.description,
+                reason=cause,
+            )
             at_risk.append(f"{backlog.description} ({name}), because {cause}")
         if not at_risk:
             return None

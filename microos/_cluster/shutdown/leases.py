@@ -16,26 +16,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
-import msgspec
 import trio
 
 from microos._base.scopes import CancelScopes
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.runtime import Runtime
+from microos._telemetry.log_record import log_event
 from microos.settings import Settings
-
-
-class GracePeriodExceeded(msgspec.Struct, frozen=True):
-    """Application code was still running under these leases when the grace period ended."""
-
-    _logged_as = ("warning", "grace_period_exceeded")
-
-    leases: tuple[str, ...]
-    advice: str = (
-        "these leases were not released and will expire after their TTL; release them sooner "
-        "during shutdown, or increase shutdown.grace_period"
-    )
 
 
 class ShutdownPhase:
@@ -145,6 +133,15 @@ class LeaseTracker:
         self.has_code_ended = not held
         if held:
             titles = tuple(dict.fromkeys(title for title, _ in held))
-            self._observe("node", GracePeriodExceeded(titles))
+            log_event(
+                self._observe,
+                "warning",
+                "node.grace_period_exceeded",
+                leases=titles,
+                advice=(
+                    "these leases were not released and will expire after their TTL; release them "
+                    "sooner during shutdown, or increase shutdown.grace_period"
+                ),
+            )
         for _, session in held:
             session.end("expired")

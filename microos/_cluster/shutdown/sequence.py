@@ -14,7 +14,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import partial
 from math import inf
 
 import trio
@@ -60,7 +59,7 @@ class ShutdownSequence:
         self._settings = local.settings
         self._name = local.name
         self._is_untrusted = local.is_untrusted
-        self._emit = partial(telemetry.emit, "node")
+        self._emit = telemetry.emit
         self._transport = transport
         self._members = members
         self._probe = probe
@@ -193,8 +192,7 @@ class ShutdownSequence:
             if reason:
                 break
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
-        if warning := vote.warning():
-            self._emit(warning)
+        vote.warn_if_majority_stops(self._emit)
         handovers = HandoverTracker(
             {"raft": vote.backlog}, settings.shutdown, self._emit, clock.now()
         )

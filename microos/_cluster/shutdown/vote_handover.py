@@ -15,16 +15,16 @@ because the learner could otherwise be promoted just as it exits.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from microos._base.types import NodeId
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.quorum_probe import QuorumPong, QuorumProbe
-from microos._cluster.diagnostics import MajorityStopped
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import names_of
+from microos._telemetry.log_record import log_event
 from microos.raft.configuration import is_voter, voters
 from microos.raft.health import MemberHealth
 from microos.raft.quorum import failure_tolerance
@@ -142,20 +142,29 @@ class VoteHandover:
             has_recipient=True,
         )
 
-    def warning(self) -> MajorityStopped | None:
-        """Return a warning if this node's exit leaves the running nodes without a quorum."""
+    def warn_if_majority_stops(self, emit: Callable[[str, object], None]) -> None:
+        """Log a warning if this node's exit leaves the running nodes without a quorum."""
         running = [node_id for node_id, pong in self._pongs.items() if not pong.is_stopping]
         configuration = self._log.configuration
         if not running or not self._is_needed() or self._has_majority():
-            return None
+            return
         names = names_of(self._members.all())
         stopped = [
             names.get(node_id, node_id)
             for node_id in voters(configuration)
             if node_id not in running
         ]
-        return MajorityStopped(
-            tuple(stopped), tuple(names.get(node_id, node_id) for node_id in running)
+        log_event(
+            emit,
+            "warning",
+            "node.majority_stopped",
+            stopped=stopped,
+            running=[names.get(node_id, node_id) for node_id in running],
+            advice=(
+                "config changes, locks and events are unavailable until a stopped voter is "
+                "restarted; to scale in, remove each node with `microos leave` or set "
+                "leave_on_stop"
+            ),
         )
 
     def _staying(self) -> Mapping[NodeId, MemberHealth]:

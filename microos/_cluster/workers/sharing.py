@@ -21,7 +21,6 @@ from math import inf
 import trio
 
 from microos._base.types import Address, NodeId, is_loopback, parse_port_range
-from microos._cluster.diagnostics import DirectoryTakenOver, TakeoverFailed, WorkerPortMissing
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._cluster.workers.siblings import (
@@ -30,6 +29,7 @@ from microos._cluster.workers.siblings import (
     has_reached_request_limit,
 )
 from microos._storage.system import SystemDisk
+from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, ShutdownError, StorageError
 from microos.gossip.members import MemberState
 from microos.ring.epochs import DecommissionOwners
@@ -92,7 +92,17 @@ class DirectorySharing:
         if is_observer:
             bind, _ = self.member_settings._port_ranges()
             if 0 < bind.first == bind.last and not is_loopback(str(own.local.address)):
-                own.telemetry.emit("node", WorkerPortMissing(str(bind)))
+                log_event(
+                    own.telemetry.emit,
+                    "warning",
+                    "node.worker_port_missing",
+                    bind=str(bind),
+                    advice=(
+                        "this worker listens on a random port, which a firewall or port mapping "
+                        "won't let through; set `bind` to a range (HOST:FIRST-LAST) with a port "
+                        "for each worker"
+                    ),
+                )
             own.tasks.spawn(partial(self._take_over, own))
             if not self.member_settings.seeds:
                 own.quorum_probe.restarts_voter = True
@@ -116,8 +126,12 @@ class DirectorySharing:
                     raise
                 if str(error) != reported:
                     reported = str(error)
-                    own.telemetry.emit(
-                        "node", TakeoverFailed(str(self._siblings.directory), reported)
+                    log_event(
+                        own.telemetry.emit,
+                        "error",
+                        "node.takeover_failed",
+                        directory=str(self._siblings.directory),
+                        reason=reported,
                     )
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
 
@@ -137,7 +151,13 @@ class DirectorySharing:
 
     async def _connect_member(self, own: Kernel, member: Kernel) -> None:
         """Keep the newly started member connected to all workers, until cancelled."""
-        own.telemetry.emit("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
+        log_event(
+            own.telemetry.emit,
+            "info",
+            "node.directory_taken_over",
+            directory=str(self._siblings.directory),
+            name=member.name,
+        )
         member.members.update_seeds([own.local.address], [])
         try:
             # If publishing the addresses fails, the member can still dial the other workers.

@@ -17,8 +17,9 @@ from collections.abc import Callable, Mapping
 from traceback import walk_stack
 from types import CodeType, FrameType
 
-import msgspec
 import trio
+
+from microos._telemetry.log_record import log_event
 
 HEARTBEAT_INTERVAL = 0.2
 """Seconds between the event loop's heartbeats."""
@@ -29,24 +30,12 @@ REPORT_THRESHOLD = 0.5
 """Stalls shorter than this many seconds aren't reported."""
 
 
-class LoopBlocked(msgspec.Struct, frozen=True):
-    """A handler blocked the node's event loop by running for `seconds` without awaiting."""
-
-    _logged_as = ("warning", "loop_blocked")
-
-    seconds: float
-    handler: str
-    line: str
-    """The source line that the handler was executing when last sampled, as `FILE:LINE`."""
-    advice: str = "define the handler with `def` so that it runs in a worker thread"
-
-
 class BlockedLoopDetector:
     """Reports stalls of the event loop in which `run` is running.
 
     Args:
         handlers: Maps the code object of each handler in that loop to its name.
-        observe: Receives `LoopBlocked` diagnostic events.
+        observe: Receives the log event `node.loop_blocked`.
     """
 
     def __init__(
@@ -72,7 +61,16 @@ class BlockedLoopDetector:
                 blocked, culprit = now - self._beat - HEARTBEAT_INTERVAL, self._culprit
                 self._beat, self._culprit = now, ("", "")
                 if blocked > REPORT_THRESHOLD and culprit[0]:
-                    self._observe("node", LoopBlocked(round(blocked, 1), *culprit))
+                    handler, line = culprit
+                    log_event(
+                        self._observe,
+                        "warning",
+                        "node.loop_blocked",
+                        seconds=round(blocked, 1),
+                        handler=handler,
+                        line=line,
+                        advice="define the handler with `def` so that it runs in a worker thread",
+                    )
         finally:
             ended.set()
 

@@ -20,7 +20,6 @@ from math import inf
 from queue import SimpleQueue
 from typing import Any, Protocol
 
-import msgspec
 import trio
 
 from microos._base import forks, limits, shared_state
@@ -37,21 +36,11 @@ from microos._execution.portal.proxy import (
     make_proxy,
     to_application,
 )
+from microos._telemetry.log_record import log_event
 from microos.errors import OverloadedError, UnavailableError, UncertainError
 
 RESPONSE_TIMEOUT = 10.0
 """Seconds to wait for a synchronous method that has to run in the node's thread."""
-
-
-class ThreadsStuck(msgspec.Struct, frozen=True):
-    """Every thread for `def` handlers is busy with a call that its caller has abandoned."""
-
-    _logged_as = ("warning", "threads_stuck")
-
-    threads: int
-    advice: str = (
-        "add timeouts to the blocking calls in these handlers, then restart the application"
-    )
 
 
 STUCK_AFTER = 10.0
@@ -184,7 +173,16 @@ class _HandlerPool:
         was_stuck, self._is_stuck = self._is_stuck, stuck >= count
         if self._is_stuck:
             if not was_stuck:
-                self._observe("node", ThreadsStuck(count))
+                log_event(
+                    self._observe,
+                    "warning",
+                    "node.threads_stuck",
+                    threads=count,
+                    advice=(
+                        "add timeouts to the blocking calls in these handlers, then restart the "
+                        "application"
+                    ),
+                )
             overloaded = OverloadedError(
                 f"the handler was not started: all {count} worker threads on this instance are "
                 "occupied by handlers that have exceeded their deadlines; add timeouts to "
@@ -199,7 +197,7 @@ class BlockingFrontEnd(FrontEnd):
 
     Args:
         threads: The size of each handler thread pool.
-        observe: Receives `ThreadsStuck` diagnostic events.
+        observe: Receives the log event `node.threads_stuck`.
     """
 
     is_blocking = True

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from microos._node.node import AdapterFactory, Node, same_loop_adapter
 from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
+from microos._telemetry.log_record import kind_of
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.testing._accounts import AccountAccess
@@ -98,7 +99,7 @@ class ClusterMachine(NodeMachine):
 
     def observe(self, boot: int, source: str, what: object) -> None:
         sim = self.cluster._sim
-        kind = type(what).__name__
+        kind = kind_of(what)
         sim.sometimes(f"{source}.{kind}")
         sim.trace("note", self.name, kind)
         self.cluster._record(self.number, boot, source, what)

@@ -6,13 +6,12 @@ from typing import Any
 
 import pytest
 
-from microos._cluster.diagnostics import NodeNotReady
-from microos._cluster.formation.join import BootstrappedAlone
 from microos._security.keyring import format_key
 from microos.errors import NoQuorumError
 from microos.gossip.members import MemberState, listed_members
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 KEY, OTHER = (format_key(bytes([byte]) * 32) for byte in (1, 2))
@@ -63,8 +62,8 @@ def test_the_reason_that_prevents_joining_is_reported_within_two_seconds(
 
         assert problem in str(caught.value)
         assert problem in cluster[1].statistics().reason
-        logged = [each.what for each in cluster.notes if isinstance(each.what, NodeNotReady)]
-        assert [problem in each.reason for each in logged] == [True]
+        logged = [each.what for each in cluster.notes if is_logged(each.what, "node.not_ready")]
+        assert [problem in each.fields["reason"] for each in logged] == [True]
         for key in (KEY, OTHER):
             assert key not in str(caught.value) + str(logged)
 
@@ -97,7 +96,11 @@ def test_nodes_that_have_only_each_other_as_seeds_report_it() -> None:
             cluster.start(number, seeds=cluster.seeds[:number] + cluster.seeds[number + 1 :])
         await cluster.sleep(20.0)
 
-        logged = [each.what.reason for each in cluster.notes if isinstance(each.what, NodeNotReady)]
+        logged = [
+            each.what.fields["reason"]
+            for each in cluster.notes
+            if is_logged(each.what, "node.not_ready")
+        ]
         assert len(logged) == 3
         assert all(
             "this node is not a seed, so check that all nodes use the same" in w for w in logged
@@ -110,8 +113,10 @@ def test_a_node_that_is_its_own_only_seed_bootstraps_a_cluster_and_reports_it() 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
 
-        [alone] = [each.what for each in cluster.notes if isinstance(each.what, BootstrappedAlone)]
-        assert str(alone.seed) == SEED
+        [alone] = [
+            each.what for each in cluster.notes if is_logged(each.what, "bootstrap.single_node")
+        ]
+        assert str(alone.fields["seed"]) == SEED
 
     run_cluster(scenario, 1, seed=5, seeds=1)
 
@@ -120,7 +125,7 @@ def test_a_cluster_without_problems_logs_none() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
 
-        assert not [each for each in cluster.notes if isinstance(each.what, NodeNotReady)]
+        assert not [each for each in cluster.notes if is_logged(each.what, "node.not_ready")]
 
     run_cluster(scenario, 3, seed=4, settings=Settings.lan())
 

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from microos._base.types import Address
-from microos._cluster.diagnostics import ClusterEstablished, NodeNotReady
-from microos._cluster.membership.seeds import SeedsUnresolved
+from microos._cluster.diagnostics import ClusterEstablished
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
+from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 Zone = Callable[[int, str], Sequence[str]]
@@ -190,7 +190,8 @@ def test_nodes_start_from_literal_seeds_and_remembered_peers_while_dns_hangs() -
             said = [
                 str(note.what)
                 for note in cluster.notes
-                if note.node == number and isinstance(note.what, SeedsUnresolved | NodeNotReady)
+                if note.node == number
+                and is_logged(note.what, "node.seeds_unresolved", "node.not_ready")
             ]
             [message] = [each for each in said if "cannot resolve" in each]
             assert f"seeds: cannot resolve a:{PORT}, b:{PORT}; check the spelling" in message

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import trio
 
-from microos._cluster.diagnostics import HandoverIncomplete, MajorityStopped
 from microos.errors import MicroosError
 from microos.service._service import Service
 from microos.settings import Settings
+from tests.log_events import logged_fields
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -58,10 +58,6 @@ async def stop_together(cluster: Cluster, numbers: Iterable[int], stagger: float
         for number in numbers:
             nursery.start_soon(cluster.stop, number)
             await cluster.sleep(stagger)
-
-
-def diagnostics(cluster: Cluster, kind: type) -> list[Any]:
-    return [diagnostic.what for diagnostic in cluster.notes if isinstance(diagnostic.what, kind)]
 
 
 @pytest.mark.parametrize("end", ["killed", "stopped", "silent", "mostly silent"])
@@ -145,7 +141,9 @@ def test_idle_processes_that_stop_together_exit_within_two_seconds(
         services=lambda number: [shop],
         platform_events=True,
     )
-    assert not diagnostics(cluster, HandoverIncomplete) + diagnostics(cluster, MajorityStopped)
+    assert not logged_fields(cluster, "node.handover_incomplete") + logged_fields(
+        cluster, "node.majority_stopped"
+    )
 
 
 @pytest.mark.parametrize("kinds", ["ddd", "mmm"])
@@ -161,19 +159,19 @@ def test_scaling_in_keeps_config_available_or_names_the_remedy(
             await stop_together(cluster, [1, 2])
         else:
             await cluster.stop(2)
-            assert not diagnostics(cluster, MajorityStopped)
+            assert not logged_fields(cluster, "node.majority_stopped")
             await cluster.stop(1)
 
-        warnings = diagnostics(cluster, MajorityStopped)
+        warnings = logged_fields(cluster, "node.majority_stopped")
         if kinds == "mmm":
             await cluster[0].config.set("limit", 1)
             assert not warnings
         else:
-            assert "microos leave" in warnings[0].advice
+            assert "microos leave" in warnings[0]["advice"]
             await cluster.sleep(2.0)
             with pytest.raises(MicroosError, match="microos leave"):
                 await cluster[0].config.set("limit", 1)
-        assert not diagnostics(cluster, HandoverIncomplete)
+        assert not logged_fields(cluster, "node.handover_incomplete")
 
     run_cluster(scenario, 3, seed=seed, first=0, settings=LAN.replace(ring={"participate": ring}))
 
@@ -193,7 +191,9 @@ def test_votes_move_to_new_nodes_when_all_old_ones_stop_at_the_same_moment(
         await stop_together(cluster, range(len(old)))
 
         assert await cluster[len(old)].config.set("limit", 2) == 2
-        assert not diagnostics(cluster, HandoverIncomplete) + diagnostics(cluster, MajorityStopped)
+        assert not logged_fields(cluster, "node.handover_incomplete") + logged_fields(
+            cluster, "node.majority_stopped"
+        )
 
     # Without a ring to hand over, the nodes depart before gossip has told them about each other.
     settings = LAN.replace(ring={"participate": False}, raft={"dead_after": 10.0})
@@ -216,7 +216,7 @@ def test_old_voters_wait_for_successors_that_fall_silent(returns: bool, seed: in
         if returns:
             await cluster.sleep(20.0)
             assert await cluster[3].config.set("limit", 2) == 2
-        assert bool(diagnostics(cluster, HandoverIncomplete)) != returns
+        assert bool(logged_fields(cluster, "node.handover_incomplete")) != returns
 
     settings = LAN.replace(ring={"participate": False})
     run_cluster(scenario, 6, seed=seed, seeds=3, first=0, settings=settings)

@@ -17,7 +17,8 @@ from collections.abc import Container, Iterable, Sequence
 import msgspec
 
 from microos._base.hashing import xxh3
-from microos._cluster.diagnostics import ClusterEstablished, HistoryReplaced
+from microos._cluster.diagnostics import ClusterEstablished
+from microos._telemetry.log_record import LogRecord
 from microos.gossip.diagnostics import MemberDied
 from microos.raft.diagnostics import BecameLeader, CommitAdvanced
 from microos.settings import GossipSettings
@@ -64,7 +65,7 @@ class ClusterChecks:
         match note.what:
             case ClusterEstablished(cluster, epoch):
                 self._cluster[note.node] = f"{cluster}/{epoch}"
-            case HistoryReplaced():
+            case LogRecord(event="node.history_replaced"):
                 self._unaware.discard(note.node)
             case BecameLeader(term):
                 self._lead(term, note)

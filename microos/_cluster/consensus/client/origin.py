@@ -7,7 +7,7 @@ from collections.abc import Callable
 from microos._base.types import pack_position
 from microos._cluster.consensus.feed.protocol import FeedHistoryReplaced
 from microos._cluster.consensus.parts import GroupParts
-from microos._cluster.diagnostics import HistoryReplaced
+from microos._telemetry.log_record import log_event
 from microos.raft.composite import CompositeMachine
 
 
@@ -62,7 +62,13 @@ class StateOrigin:
         if not is_later_epoch:
             self._registry.history += 1
             self._registry.forked_at = pack_position(notice.epoch, notice.forked_at)
-        self._telemetry.emit("node", HistoryReplaced(reason, machines.applied))
+        log_event(
+            self._telemetry.emit,
+            "warning",
+            "node.history_replaced",
+            reason=reason,
+            applied=machines.applied,
+        )
         return True
 
     def loaded(self, cluster: bytes) -> None:

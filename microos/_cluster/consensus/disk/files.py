@@ -23,7 +23,6 @@ import trio
 from microos._base.codec import Decoder, encode
 from microos._base.platform import release_free_memory
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.diagnostics import LogQuarantined
 from microos._cluster.runtime import Runtime
 from microos._storage.disk import Disk
 from microos._storage.files import (
@@ -38,6 +37,7 @@ from microos._storage.files import (
     wrap_os_errors,
     write_small,
 )
+from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberFile
 from microos.raft.composite import CompositeMachine
@@ -140,7 +140,9 @@ class NodeFiles:
             )
             await save_identity(self._disk, self.identity)
             self.quarantined = str(error)
-            self._runtime.observe("node", LogQuarantined(number, str(error)))
+            log_event(
+                self._runtime.observe, "error", "node.quarantined", number=number, reason=str(error)
+            )
             return await self._open_log(cluster)
 
     async def join(self, cluster: InitialCluster) -> OpenLog:

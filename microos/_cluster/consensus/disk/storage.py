@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Literal
 
-import msgspec
 import trio
 
 from microos._base.platform import release_free_memory
@@ -20,6 +19,7 @@ from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
 from microos._storage.snapshot import RELEASE_MEMORY_ABOVE, drop_older, write_snapshot
 from microos._storage.wal import WriteAheadLog
+from microos._telemetry.log_record import log_event
 from microos.errors import LimitError, StorageError, UnavailableError
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
@@ -36,14 +36,6 @@ LATENCY_SAMPLES, LATENCY_WINDOW = 5, 30.0
 
 StorageStatus = Literal["ok", "full", "failed"]
 """While `full`, writes are rejected and reads may be stale. Once `failed`, this member stops."""
-
-
-class SnapshotFailed(msgspec.Struct, frozen=True):
-    """A snapshot could not be written. The Raft log will grow until a retry succeeds."""
-
-    _logged_as = ("warning", "snapshot_failed")
-
-    reason: str
 
 
 class RaftStorage:
@@ -223,7 +215,9 @@ class RaftStorage:
             except (StorageError, OSError) as error:
                 self._runtime.counters["snapshots.failed"] += 1
                 if not is_reported:
-                    self._runtime.observe("node", SnapshotFailed(str(error)))
+                    log_event(
+                        self._runtime.observe, "warning", "node.snapshot_failed", reason=str(error)
+                    )
                     is_reported = True
             await self._clock.sleep_until(self._clock.now() + SNAPSHOT_BACKOFF)
         self._snapshotting = False

@@ -26,7 +26,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 
-import msgspec
 import trio
 
 from microos._base.alarm import Alarm
@@ -40,6 +39,7 @@ from microos._cluster.consensus.member.requests import RaftRequests
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
 from microos._net.wire import Channel
+from microos._telemetry.log_record import log_event
 from microos.errors import (
     RemoteProtocolError,
     StorageError,
@@ -78,15 +78,6 @@ A caller that acquires a lock and immediately releases it needs up to three iter
 
 ANNOUNCE_DELAY = 0.01
 """Seconds for which a commit index that a follower isn't waiting for can await the next entries."""
-
-
-class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
-    """This node couldn't restore a snapshot from the leader, so its state is unchanged."""
-
-    _logged_as = ("warning", "snapshot_restore_failed")
-
-    node_id: NodeId
-    reason: str
 
 
 class RaftDriver:
@@ -161,7 +152,13 @@ class RaftDriver:
         try:
             self._machines.check_snapshot(snapshot.message.mark, snapshot.chunks)
         except RemoteProtocolError as error:
-            self._runtime.observe("node", SnapshotRestoreFailed(snapshot.sender, str(error)))
+            log_event(
+                self._runtime.observe,
+                "warning",
+                "node.snapshot_restore_failed",
+                node=snapshot.sender,
+                reason=str(error),
+            )
             raise
         if self.storage.status == "ok":
             self._arrived[snapshot.message.mark] = snapshot.chunks

@@ -59,6 +59,7 @@ from microos._cluster.consensus.sessions.expiry import (
 )
 from microos._cluster.consensus.sessions.session import NodeSession, abandoned_error
 from microos._net.wire import Channel
+from microos._telemetry.log_record import log_event
 from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError
 from microos.raft.composite import CompositeMachine, MachineRestored
 from microos.raft.entry import LogCommand
@@ -85,17 +86,6 @@ up to a power of `TTL_STEP`, so that locks with similar TTLs can share a session
 _decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
     KeepAliveRequest | KeepAliveResponse
 )
-
-
-class EventLoopHung(msgspec.Struct, frozen=True):
-    """The application's event loop is blocked, so its leases are about to expire."""
-
-    _logged_as = ("warning", "event_loop_hung")
-
-    advice: str = (
-        "leases on locks, leader elections and partitions cannot be renewed while the event loop "
-        "is blocked; move blocking calls to a worker thread or a synchronous (`def`) handler"
-    )
 
 
 class SessionManager:
@@ -309,7 +299,16 @@ class SessionManager:
             session.has_leases and session.deadline - now < session.ttl / 2 for session in own
         ):
             self._has_logged_hang = True
-            self._runtime.observe("node", EventLoopHung())
+            log_event(
+                self._runtime.observe,
+                "warning",
+                "node.event_loop_hung",
+                advice=(
+                    "leases on locks, leader elections and partitions cannot be renewed while the "
+                    "event loop is blocked; move blocking calls to a worker thread or a "
+                    "synchronous (`def`) handler"
+                ),
+            )
         return [session for session in own if not session.has_leases]
 
     def _forget_unused(self) -> None:
