@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from microos._telemetry.log_record import LogRecord
 
 if TYPE_CHECKING:
-    from microos.testing._sim.cluster import Cluster
+    from tests.sim.scenario import Cluster
 
 
 def is_logged(what: object, *events: str) -> TypeGuard[LogRecord]:

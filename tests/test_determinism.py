@@ -43,7 +43,6 @@ EXEMPT = {
         "asyncio's loop; the simulator uses a trio scheduler",
     ),
     "_execution/blocking_scheduler.py": ("*", "real threads and sockets"),
-    "_cluster/data_path/threads.py": ("*", "real threads and sockets"),
     "aio.py": ("*", "asyncio applications"),
     "blocking.py": ("*", "threaded applications"),
     "event/_kafka/": ("*", "clients of real servers"),

@@ -1,4 +1,4 @@
-"""Runs `consensus/member/driver.py` on the event heap, for one member of the `cores` layer.
+"""Runs the Raft driver on the event heap, for one member of the `cores` layer.
 
 The log, recovery and snapshots are production code as well. This module only schedules turns and
 coroutines and transfers snapshots. The checker observes every effect that the core emits and every
