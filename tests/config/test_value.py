@@ -150,7 +150,7 @@ async def test_a_mistyped_value_is_reported_once_and_the_last_valid_one_stays_in
 ) -> None:
     node, diagnostics = OneNode(nursery), []
     node.runtime.observe = lambda source, diagnostic: diagnostics.append(
-        (diagnostic.path, diagnostic.reason)
+        (diagnostic.fields["path"], diagnostic.fields["reason"])
     )
     path, field = "orders.limits", "orders.limits.per_minute"
 
