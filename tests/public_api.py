@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from microos._base.exports import INTEGRATIONS, PUBLIC_MODULES
+from microos._base.fields import Section, field_types, is_preset_only
 
 SNAPSHOT = Path(__file__).with_name("exports.txt")
 MODULES = ("microos", *(f"microos.{name}" for name in sorted(PUBLIC_MODULES)))
@@ -36,6 +37,11 @@ def classes() -> list[type]:
 def is_ours(value: object) -> bool:
     """Return whether microos defines a class or function."""
     return str(getattr(value, "__module__", "")).partition(".")[0] == "microos"
+
+
+def is_chosen_by_presets(kind: type, name: str) -> bool:
+    """Return whether an attribute is a field of the settings that applications can't set."""
+    return issubclass(kind, Section) and is_preset_only(field_types(kind).get(name))
 
 
 @cache

@@ -12,9 +12,8 @@ import pytest
 
 import microos
 from microos import auth, blocking, kv, log, metrics
-from microos._base.fields import Section, field_types, is_preset_only
 from tests.behavior.app import App
-from tests.public_api import classes, is_ours, members
+from tests.public_api import classes, is_chosen_by_presets, is_ours, members
 
 
 def undocumented(value: Any, path: str, seen: dict[int, object]) -> Iterator[str]:
@@ -38,7 +37,7 @@ def undocumented(value: Any, path: str, seen: dict[int, object]) -> Iterator[str
     for name in dir(value):
         if name.startswith("_") or name in inherited:
             continue
-        if isinstance(value, Section) and is_preset_only(field_types(kind).get(name)):
+        if is_chosen_by_presets(kind, name):
             continue  # The reference omits the fields that aren't settings.
         if name in members(kind):
             yield from undocumented(getattr(value, name), f"{path}.{name}", seen)
