@@ -4,20 +4,20 @@
 
 | claim | measured | budget |
 |---|---|---|
-| `import.open_over_trio_ms` | time to import microos and open a solo node, best of ten | 60 ms |
-| `import.asyncio_over_trio_ms` | the same under asyncio, with trio already imported | 100 ms |
-| `import.asyncio_over_trio_mb` | the memory that this adds, best of ten | 10 MB |
-| `client.asyncio_ms` | time until a client of three daemons is ready, best of ten | 100 ms |
-| `client.asyncio_mb` | the memory that this adds | 10 MB |
-| `client.threads_ms`, `client.threads_mb` | the same with `microos.blocking` | 100 ms, 10 MB |
+| `import.open_over_trio_ms` | time to import microos and open a solo node, best of ten | 200 ms |
+| `import.asyncio_over_trio_ms` | the same under asyncio, with trio already imported | 200 ms |
+| `import.asyncio_over_trio_mb` | the memory that this adds, best of ten | 20 MB |
+| `client.asyncio_ms` | time until a client of three daemons is ready, best of ten | 200 ms |
+| `client.asyncio_mb` | the memory that this adds | 20 MB |
+| `client.threads_ms`, `client.threads_mb` | the same with `microos.blocking` | 200 ms, 20 MB |
 | `dev.start_s`, `dev.restart_s` | until `microos dev` is ready with `examples/shop` | 3 s |
 | `dev.stop_s` | until Ctrl-C has ended it | 2 s |
 | `idle.cpu_percent_per_node` | five processes, `local` preset, mean per node | 1% of a core |
 | `idle.mb_per_node` | their private memory (USS), mean per node | 45 MB |
 
-The baseline is a process that has imported trio and, except for threads, asyncio. A client loads
-the store and several other features on first use, so `detail` also gives the totals after one call
-and after a subsequent read.
+The baseline is a process that has imported trio and, except for threads, asyncio. A node builds
+all of its features when it opens. To show that first use adds little, a client's `detail` also
+gives the totals after one call and after a subsequent read.
 
 These claims have no peer, so `ratio` is the measurement divided by the budget. Lower is better.
 """
@@ -45,6 +45,10 @@ TRIES = 10
 NODES = 5
 SETTLE = 10.0
 """Seconds to let the newly formed cluster settle before measuring."""
+
+BUDGET_MS = 200.0
+BUDGET_MB = 20.0
+"""The time and memory that opening a node may take on top of trio."""
 
 RESULT = Path(__file__).parent / "results" / "import_and_idle.txt"
 SHOP = Path(__file__).parents[1] / "examples" / "shop"
@@ -121,23 +125,21 @@ class Measurement(msgspec.Struct, frozen=True):
 
 def measure_opening() -> list[Measurement]:
     """Open nodes in fresh interpreters. The best run is the one least affected by noise."""
-    of_trio, _ = _opened("import.open_over_trio", 60.0, module="microos", run="trio.run", call="")
+    of_trio, _ = _opened("import.open_over_trio", module="microos", run="trio.run", call="")
     return [
         of_trio,
-        *_opened(
-            "import.asyncio_over_trio", 100.0, module="microos.aio", run="asyncio.run", call="()"
-        ),
+        *_opened("import.asyncio_over_trio", module="microos.aio", run="asyncio.run", call="()"),
     ]
 
 
-def _opened(claim: str, budget: float, **program: str) -> tuple[Measurement, Measurement]:
+def _opened(claim: str, **program: str) -> tuple[Measurement, Measurement]:
     """Measure the time and memory that opening a node takes."""
     imports, opens, memories, trios = _run_repeatedly(OPENING.format(**program))
     detail = f"{min(imports):.1f} ms of it in imports; trio itself takes {min(trios):.1f} ms"
     return (
-        Measurement(f"{claim}_ms", min(opens), budget, "ms", detail),
+        Measurement(f"{claim}_ms", min(opens), BUDGET_MS, "ms", detail),
         Measurement(
-            f"{claim}_mb", min(memories), 10.0, "MB", f"worst of {TRIES}: {max(memories):.1f}"
+            f"{claim}_mb", min(memories), BUDGET_MB, "MB", f"worst of {TRIES}: {max(memories):.1f}"
         ),
     )
 
@@ -152,7 +154,10 @@ def measure_clients() -> list[Measurement]:
         seeds = [str(node.address) for node in nodes.form(3)]
         for name, script in CLIENTS.items():
             best = [min(each) for each in _run_repeatedly(script, nodes.cluster, *seeds)]
-            for unit, budget, values in (("ms", 100.0, best[::2]), ("MB", 10.0, best[1::2])):
+            for unit, budget, values in (
+                ("ms", BUDGET_MS, best[::2]),
+                ("MB", BUDGET_MB, best[1::2]),
+            ):
                 ready, call, read = values
                 detail = f"{call:.1f} after a call, {read:.1f} after a read"
                 found.append(
