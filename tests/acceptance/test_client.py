@@ -15,7 +15,8 @@ import trio
 import microos
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.consensus.client.group import ClientGroup
-from microos._cluster.consensus.feed.protocol import FeedEntries, FeedSnapshotChunk, streamer
+from microos._cluster.consensus.feed import streamer
+from microos._cluster.consensus.feed.protocol import FeedEntries, FeedSnapshotChunk
 from microos._cluster.consensus.feed.streamer import StateStreamer
 from microos._cluster.consensus.member.group import MemberGroup
 from microos.gossip.members import MemberState, listed_members
