@@ -46,6 +46,11 @@ def undocumented(value: Any, path: str, seen: dict[int, object]) -> Iterator[str
 
 
 async def test_every_reachable_attribute_is_documented(app: App) -> None:
+    # Parse the sources first. Doing so while the lock is held would block the event loop for long
+    # enough to lose the lease on a busy machine.
+    for kind in classes():
+        members(kind)
+
     shop = microos.Service("shop")
     reached: list[object] = [shop]
 
