@@ -199,7 +199,8 @@ def test_prometheus_counts_everything_once_through_several_targets(tmp_path: Pat
             server = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
             stack.callback(server.kill)
             eventually(lambda: value_of("sum(up)") == 3, "all targets were scraped", timeout=60.0)
-            assert value_of("count(microos_instance_up)") == 3
+            # A slow first scrape shows a process under its node's name, until it has a slot.
+            eventually(lambda: value_of("count(microos_instance_up)") == 3, "each is shown once")
 
             for number in range(4):
                 run_worker(nodes, "with client_node() as node: node.wait_ready(); count()")
