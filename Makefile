@@ -81,7 +81,7 @@ test: $(READY)
 	@echo "Skipped: $(if $(FAST),slow tests (FAST=1); )tests that need servers, Java, a browser or root, the heaviest load tests and simulations, and front ends other than an asyncio client. Run them with 'make test-all'."
 
 # The Java servers run separately, because starting them would starve the other tests of CPU. The
-# incident tests run alone, because a starved cluster rightly raises the alerts that they rule out.
+# demo and the incident tests run alone, because each of them needs both cores.
 test-all: export REQUIRE_SERVERS := 1
 test-all: $(READY) .venv/group-test-all
 	tests/servers/fetch

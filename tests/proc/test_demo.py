@@ -16,7 +16,7 @@ import pytest
 
 from tests.proc.processes import eventually
 
-pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system, pytest.mark.alone]
 
 DEMO = Path(__file__).parents[2] / "examples" / "cluster.py"
 
