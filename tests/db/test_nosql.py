@@ -158,7 +158,7 @@ def test_elasticsearch_keeps_acknowledged_writes_when_it_is_killed_under_load(
 
     def wait_for_writes() -> None:
         before = len(numbers_that_were("written"))
-        # After a slow restart of the server, the circuit breaker stays open for about 30 seconds.
+        # After a slow restart of the server, the circuit breaker stays open for up to 45 seconds.
         eventually(
             lambda: len(numbers_that_were("written")) > before + 50,
             "writes succeed",
