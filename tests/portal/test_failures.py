@@ -34,9 +34,13 @@ sleeper = microos.Service("sleeper")
 shop = microos.Service("shop")
 
 
+is_sleeping = threading.Event()
+
+
 @sleeper.rpc
 async def sleep() -> None:
-    await asyncio.sleep(60.0)
+    is_sleeping.set()
+    await asyncio.sleep(600.0)
 
 
 @shop.rpc
@@ -86,12 +90,13 @@ def stop_with_error(node: Any) -> None:
 def test_a_node_stops_while_a_handler_runs_in_the_event_loop() -> None:
     async def main() -> None:
         async with aio.open(sleeper, settings=LOCAL) as node:
-            call = asyncio.ensure_future(node.call(sleep, timeout=50.0))
-            await asyncio.sleep(0.3)
+            call = asyncio.ensure_future(node.call(sleep, timeout=500.0))
+            await asyncio.to_thread(eventually, is_sleeping.is_set, "the handler has started")
         with pytest.raises(microos.UncertainError):
             await call
 
-    asyncio.run(asyncio.wait_for(main(), 10.0))
+    is_sleeping.clear()
+    asyncio.run(asyncio.wait_for(main(), 45.0))
 
 
 def test_cancelled_requests_keep_no_more_workers_than_the_limit() -> None:
