@@ -29,6 +29,9 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
 SECRET = "A" * 43 + "="
 
+# The seconds that uvicorn waits for a worker to answer its health check, or to start after SIGHUP.
+HEALTH_CHECK_TIMEOUT = 60
+
 STATUS = """
 import json, os, pathlib, threading, time
 
@@ -244,7 +247,10 @@ class Machine:
             is_new = not workers.keys() & (without or set())
             return workers if is_settled and is_new and len(workers) == count else {}
 
-        workers = eventually(check, f"{count} workers form a cluster", timeout=2 * TIMEOUT)
+        # If a worker dies just after uvicorn has pinged it, uvicorn replaces it only once the
+        # health check has timed out.
+        timeout = HEALTH_CHECK_TIMEOUT + 2 * TIMEOUT
+        workers = eventually(check, f"{count} workers form a cluster", timeout=timeout)
         assert len({status["cluster"] for status in workers.values()}) == 1
         assert {(len(s["voters"]), len(s["learners"])) for s in workers.values()} == {(1, 0)}
         eventually(self._is_listening, "the server listens")
@@ -426,7 +432,7 @@ def scale(server: subprocess.Popen[str], machine: Machine, before: int, after: i
 
 
 SERVERS = {
-    "uvicorn": (ASGI, "uvicorn --timeout-worker-healthcheck 60"),
+    "uvicorn": (ASGI, f"uvicorn --timeout-worker-healthcheck {HEALTH_CHECK_TIMEOUT}"),
     "gunicorn with uvicorn": (ASGI, "gunicorn -k uvicorn.workers.UvicornWorker"),
     "gunicorn": (WSGI, "gunicorn"),
     "gunicorn --preload": (WSGI, "gunicorn --preload"),
