@@ -122,7 +122,7 @@ async def table(kind: str, url: str) -> None:
             "put": lambda number: orders.put(key(number), ORDER),
         }
         if "outbox" in OPERATIONS[kind]:
-            engine, placed = async_engine(url), node.event.topic("order.placed", Order)
+            engine, placed = async_engine(url), node.events.topic("order.placed", Order)
             async with engine.begin() as connection:
                 await connection.run_sync(METADATA.create_all)
             outbox = await node.db.outbox(engine, OUTBOX)

@@ -80,7 +80,7 @@ async def ours(url: str, topic: str, handler: Handler | None) -> AsyncIterator[P
     settings = microos.Settings.local(cluster=topic, event={"backend": url, "platform": False})
     async with aio.open(service, settings=settings) as node:
         await node.wait_ready(60.0)
-        orders = node.event.topic(topic, Order)
+        orders = node.events.topic(topic, Order)
 
         async def publish(number: int) -> None:
             value = order(number)

@@ -124,8 +124,8 @@ def ours(kind: str, name: str, port: str, seeds: str) -> None:
         )
         async with microos.open(service, settings=settings) as node:
             await node.wait_ready(60.0)
-            events = node.event.topic("bench.events", bytes)
-            checked = node.event.topic("bench.handled", int)
+            events = node.events.topic("bench.events", bytes)
+            checked = node.events.topic("bench.handled", int)
 
             if kind == "member":
                 await confirm_all(node)

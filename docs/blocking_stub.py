@@ -20,7 +20,7 @@ from microos._execution.handle import Handle
 
 ROOT = Path(__file__).parents[1]
 
-OPEN = "microos._node.open"
+OPEN = "microos._startup.open"
 
 HEAD = """\
 # Generated from the methods of `microos.Node` by `make docs`. Do not edit.

@@ -14,17 +14,17 @@ async def confirm(total_cents: int, event: microos.Event[Any]) -> None:
     print(f"{event.key}: attempt {event.attempt}")
     if event.attempt == 1:
         raise OSError("the mail server is not responding")
-    sent = microos.current_node().event.topic("mail.sent")
+    sent = microos.current_node().events.topic("mail.sent")
     await sent.publish(total_cents, key=event.key, id=event.id)  # The ID makes this idempotent.
 
 
 async def main() -> None:
     async with microos.aio.open(mailer) as node:
         await node.wait_ready()
-        async with node.event.topic("mail.sent", int).subscribe() as sent:
-            await node.event.topic("order.placed", int).publish(995, key="o-1")
+        async with node.events.topic("mail.sent", int).subscribe() as sent:
+            await node.events.topic("order.placed", int).publish(995, key="o-1")
             print("sent:", (await anext(sent)).value)
-        for event in await node.event.chain("o-1"):
+        for event in await node.events.chain("o-1"):
             print("in the log:", event.topic, event.value)
 
 

@@ -23,7 +23,7 @@ async def main() -> None:
             await node.call(take, "book")
             logger.warning("card has expired", card="4711")
 
-        (found,) = (await node.trace.search(text="checkout")).traces
+        (found,) = (await node.traces.search(text="checkout")).traces
         while len((read := await node.logs.read(trace=found.id)).lines) < 3:
             pass  # Lines reach the buffer asynchronously, so poll until all three are there.
         for line in read.lines:

@@ -25,8 +25,8 @@ async def main() -> None:
             await b.call(place, "book")
             span.event("paid")
 
-        found = await a.trace.search(text="checkout")  # Any node can search all traces.
-        trace = await a.trace.read(found.traces[0].id)
+        found = await a.traces.search(text="checkout")  # Any node can search all traces.
+        trace = await a.traces.read(found.traces[0].id)
         for row in span_tree(trace.spans):
             milliseconds = row.span.duration * 1000
             print(f"{'  ' * row.depth}{row.span.kind} {row.span.name} {milliseconds:.1f} ms")

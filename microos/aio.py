@@ -21,7 +21,7 @@ from microos._execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd
 from microos._execution.portal.node_thread import NodeThread
 from microos._execution.portal.proxy import OnEntered, RunningBlock
 from microos._node.node import Node, current_node
-from microos._node.open import opener
+from microos._startup.open import opener
 from microos.service._service import Service
 from microos.settings import Settings
 

@@ -29,7 +29,7 @@ from microos._execution.portal.proxy import OnEntered, RunningBlock, handle_of
 from microos._execution.portal.threads import ThreadBlock
 from microos._node import node as _node
 from microos._node.node import Node
-from microos._node.open import opener
+from microos._startup.open import opener
 from microos.service._service import Service
 from microos.settings import Settings
 

@@ -73,14 +73,14 @@ class Node:
     routes: Routes
     auth: Auth
     config: Config
-    event: Events
+    events: Events
     tasks: Tasks
     kv: Kv
     db: Databases
     sync: Sync
     metrics: Metrics
     logs: Logs
-    trace: Traces
+    traces: Traces
     history: History
     monitor: Monitor
 

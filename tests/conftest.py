@@ -168,7 +168,7 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("microos.kv._driver.REPORT_INTERVAL_MIN", 0.02)
     monkeypatch.setattr("microos.ring.planner.SETTLE_INTERVAL", 0.02)
     # `open` stops waiting for the cluster after two seconds, which a busy machine can exceed.
-    monkeypatch.setattr("microos._node.open.CONNECT_TIMEOUT", 60.0)
+    monkeypatch.setattr("microos._startup.open.CONNECT_TIMEOUT", 60.0)
     # The nodes share one GIL, so a burst of calls can stall a handshake for more than a second.
     monkeypatch.setattr("microos._net.links.DIAL_TIMEOUT", 60.0)
     monkeypatch.setattr("microos._net.links.HANDSHAKE_TIMEOUT", 60.0)

@@ -33,7 +33,7 @@ EXEMPT = {
     "kv/_fingerprint.py": ("*", "hashes times; it reads no clock"),
     "rpc/reassembly.py": ("_raise_malloc_thresholds", "affects only the C allocator"),
     "_base/shared_state.py": ("*", "a lock between threads; uncontended in the simulator"),
-    "_node/directory_client.py": ("*", "the real control socket of another process"),
+    "_startup/directory_client.py": ("*", "the real control socket of another process"),
     "ring/placement.py": ("_slot_names _slot_order", "caches constant tables"),
     "_base/platform.py": ("*", "the real operating system"),
     "_base/forks.py": ("*", "real processes"),

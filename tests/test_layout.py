@@ -38,9 +38,9 @@ def imports(path: Path) -> list[str]:
     """Return every name that the file imports, including deferred and typing-only imports."""
     names: list[str] = []
     tree = ast.parse(path.read_text(encoding="utf-8"))
-    # Admin operations name the `Node` that runs them, and packages export their names lazily.
-    # Anywhere else, an import cycle isn't allowed for types either.
-    if unit(path) == "_admin" or path.stem == "__init__":
+    # Packages export their names lazily. Anywhere else, an import cycle isn't allowed for types
+    # either.
+    if path.stem == "__init__":
         tree.body = [
             statement
             for statement in tree.body

@@ -72,7 +72,7 @@ async def _find_nodes(node: Node, prefix: str, timeout: float) -> list[str]:
 
 
 async def _find_traces(node: Node, prefix: str, timeout: float) -> list[str]:
-    return await node.trace._ids_with_prefix(prefix, timeout)
+    return await node.traces._ids_with_prefix(prefix, timeout)
 
 
 NODE_ID = ShortId("node", _find_nodes)

@@ -36,7 +36,8 @@ def export_lazily(namespace: dict[str, Any]) -> None:
 
     namespace["__getattr__"] = __getattr__
     namespace["__dir__"] = dir_of_exports(namespace)
-    del namespace["TYPE_CHECKING"], namespace["export_lazily"]
+    namespace.pop("TYPE_CHECKING", None)
+    del namespace["export_lazily"]
 
 
 def dir_of_exports(namespace: dict[str, Any]) -> Callable[[], list[str]]:
@@ -45,13 +46,14 @@ def dir_of_exports(namespace: dict[str, Any]) -> Callable[[], list[str]]:
 
 
 PUBLIC_MODULES = (
-    *("aio", "blocking", "errors", "settings", "service", "http", "testing"),
+    *("aio", "blocking", "errors", "settings", "service", "http", "integrations", "testing"),
     *("auth", "config", "db", "discovery", "event", "kv"),
     *("log", "metrics", "monitor", "router", "sync", "task", "trace"),
 )
 
 INTEGRATIONS = tuple(
-    f"microos.http.{name}" for name in ("django", "fastapi", "flask", "gunicorn", "starlette")
+    f"microos.integrations.{name}"
+    for name in ("django", "fastapi", "flask", "gunicorn", "starlette")
 )
 """Public modules that load a web framework or the node as soon as they are imported."""
 

@@ -323,7 +323,7 @@ def _run(
 
     from microos._cluster.statistics import QueueStatistics
     from microos._node.node import same_loop_adapter
-    from microos._node.open import opener
+    from microos._startup.open import opener
     from microos.service._service import Service
 
     external: list[Service] = []

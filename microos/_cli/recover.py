@@ -14,7 +14,7 @@ import trio
 
 from microos._cli.exits import INTERRUPTED, USAGE, report_error
 from microos._cluster.formation.recovery import RecoveryReport
-from microos._node.recover import recover
+from microos._startup.recover import recover
 from microos._telemetry.log_record import escape_for_terminal
 from microos.errors import MicroosError, SettingsError
 

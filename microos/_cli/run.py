@@ -174,7 +174,7 @@ class ServiceProcess:
         import trio
 
         from microos._node.node import same_loop_adapter
-        from microos._node.open import opener
+        from microos._startup.open import opener
         from microos.service._service import Service
 
         services = [
@@ -233,7 +233,7 @@ def choose_front_end(services: Sequence[Service], middleware: Sequence[Any] = ()
     Nothing distinguishes a trio coroutine from an asyncio one, so this relies on the imports of the
     modules that define them.
     """
-    from microos.service._types import is_async
+    from microos._endpoints.types import is_async
 
     functions = [*middleware, *(each for service in services for each in service._functions)]
     coroutines = [unwrap(function) for function in functions if is_async(function)]

@@ -21,8 +21,6 @@ from typing import Any, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 import trio
 
 import microos.event
-from microos._admin.connections import ControlConnections
-from microos._admin.node_service import node_service
 from microos._base import limits
 from microos._base.arguments import require_seconds
 from microos._base.callbacks import do_nothing
@@ -30,6 +28,16 @@ from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
+from microos._endpoints.endpoint import BoundContract, JsonContract, TypedContract
+from microos._endpoints.remote import (
+    OPTION_NAMES,
+    Caller,
+    CallOptions,
+    call_options,
+    contract_of,
+    take_options,
+)
+from microos._endpoints.stream import Stream, call_with_arguments, wrap_iterators
 from microos._execution import current_node as current
 from microos._execution.handle import Handle, any_thread, current_front_end, in_caller, in_node
 from microos._execution.portal.portal import Portal
@@ -37,6 +45,7 @@ from microos._execution.portal.proxy import Adapter, SameLoopAdapter
 from microos._execution.portal.threads import BlockingFrontEnd
 from microos._execution.scheduler import Scheduler, TaskScheduler
 from microos._node.backup import backup, restore
+from microos._node.node_service import node_service
 from microos._node.service_host import ServiceHost
 from microos._security.access import ADMIN
 from microos._values import UNTYPED, Codec, codec_of
@@ -68,18 +77,8 @@ from microos.router._middleware import filter_middleware
 from microos.router._router import Router
 from microos.router._routes import Routes
 from microos.router._selection import Fallback, InstanceSelector
-from microos.service._endpoint import BoundContract, JsonContract, TypedContract
-from microos.service._remote import (
-    OPTION_NAMES,
-    Caller,
-    CallOptions,
-    call_options,
-    contract_of,
-    take_options,
-)
 from microos.service._service import Service, service_records
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks
-from microos.service._stream import Stream, call_with_arguments, wrap_iterators
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
 from microos.task._cron import schedule_tasks
@@ -125,7 +124,7 @@ class Node(Handle):
     """Authentication and authorization."""
     config: Config
     """Dynamic configuration, replicated to every node."""
-    event: Events
+    events: Events
     """Durable events."""
     tasks: Tasks
     """Background tasks."""
@@ -139,7 +138,7 @@ class Node(Handle):
     """Metrics for this node and for the cluster."""
     logs: Logs
     """Log search and log levels across the cluster."""
-    trace: Traces
+    traces: Traces
     """Distributed tracing."""
     history: History
     """Recent call statistics from all nodes."""
@@ -159,7 +158,6 @@ class Node(Handle):
         self._has_left = trio.Event()
         self._http_address = ""
         """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
-        self._services = (*services, node_service(self))
 
         self._portal = kernel.tasks.portal
         threads = BlockingFrontEnd(self._portal, settings.rpc.threads, runtime.observe)
@@ -171,11 +169,7 @@ class Node(Handle):
         self._for_threads = threads.wrap(self)
 
         self._create_features(services, middleware, adapter, threads)
-
-        control = ControlConnections(self, runtime.clock, kernel.access)
-        kernel.transport.links.on_control = control.serve
         kernel.telemetry.add_queues(self._portal_queues)
-        kernel.telemetry.add_queues(control.queues)
 
     def _open_loop_path(self, adapter: Adapter) -> HandlerRunner | None:
         """Give the application's event loop a data path, and return the runner for its handlers."""
@@ -203,6 +197,7 @@ class Node(Handle):
 
         # Calls, in both directions.
         self.discovery = Discovery(kernel)
+        self._services = (*services, node_service(kernel, self.discovery))
         host = ServiceHost(
             kernel,
             self.discovery,
@@ -251,14 +246,14 @@ class Node(Handle):
         # a delayed event waits in the task store.
         self._subscribers = host.message_subscribers(self._services)
         self._messages = MessageBus(kernel, self.discovery, self._subscribers)
-        self.event = Events(
+        self.events = Events(
             kernel,
             self._messages,
             name=kernel.name,
             origin=kernel.local.service or kernel.name,
             tasks=lambda: self.tasks,
         )
-        self.tasks = Tasks(kernel, self.event)
+        self.tasks = Tasks(kernel, self.events)
         self._task_inspector = TaskInspector(self.tasks._store, self.sync._machine, self.discovery)
 
         self.db = Databases(
@@ -266,7 +261,7 @@ class Node(Handle):
             self.discovery,
             self.router,
             self.config,
-            self.event,
+            self.events,
             self._leader_tasks,
             name=kernel.name,
             offer=self._serve_builtin,
@@ -276,7 +271,7 @@ class Node(Handle):
         # in turn serves the engine's findings.
         self.metrics = Metrics(kernel, self.statistics, self.kv, names)
         primary_service = names[0] if names else ""
-        self.trace = Traces(kernel, self.kv, settings.trace, kernel.name, primary_service)
+        self.traces = Traces(kernel, self.kv, settings.trace, kernel.name, primary_service)
         self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
         self.history = History(kernel, self.statistics, self.kv, lambda: self.discovery._own)
         self.monitor = Monitor(
@@ -294,13 +289,13 @@ class Node(Handle):
         if settings.event.platform and settings.client:
             ClientEventSender(kernel).start()
         elif settings.event.platform:
-            PlatformEvents(kernel, self.event, kernel.name).start()
+            PlatformEvents(kernel, self.events, kernel.name).start()
 
         # The services' own background work.
         self._leader_tasks.add(host.tasks(services))
         for service in services:
             for endpoint, durable in service._durable_subscribers:
-                add = self.tasks._add_worker if endpoint.is_task else self.event._add_consumer
+                add = self.tasks._add_worker if endpoint.is_task else self.events._add_consumer
                 add(durable, host.subscriber(endpoint))
             self._leader_tasks.add(schedule_tasks(self._task_inspector, service._schedules))
 
@@ -650,12 +645,12 @@ class Node(Handle):
             has_consumers = False  # The caller is a lifespan hook, which the consumers wait for.
         with clock.timeout_at(deadline):
             if has_consumers:
-                await self.event._consumer_groups.wait_joined()
+                await self.events._consumer_groups.wait_joined()
             await self._kernel.readiness.has_data.wait()
             await self._auth.own_token.has_tried.wait()
             if self._subscribers:
                 await self._messages.wait_handlers_known()
-        if has_consumers and (waiting := self.event._consumer_groups.waiting()):
+        if has_consumers and (waiting := self.events._consumer_groups.waiting()):
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "
                 "consumer group; increase the timeout, or check the log for warnings"
@@ -780,7 +775,7 @@ class Node(Handle):
         )
 
     def _event_log(self) -> EventLog:
-        log = self.event._log
+        log = self.events._log
         if log is None:
             raise RejectedError(
                 f"node {self.name!r} runs in client mode and stores no data; use a cluster member "

@@ -10,6 +10,8 @@ from typing import Any
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
+from microos._endpoints.endpoint import Endpoint
+from microos._endpoints.types import is_async
 from microos._execution.portal.proxy import adapt_middleware
 from microos._node.lifespans import Lifespans
 from microos._telemetry.durations import SpanDurations
@@ -19,10 +21,8 @@ from microos.event._record import Event
 from microos.event._transient import MessageSubscriber
 from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
-from microos.service._endpoint import Endpoint
 from microos.service._service import Service
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
-from microos.service._types import is_async
 
 
 class ServiceHost:

@@ -25,8 +25,8 @@ class SpanEvent(msgspec.Struct, frozen=True, array_like=True):
         >>> await node.wait_ready()
         >>> with microos.span("payment") as span:
         ...     span.event("card charged")
-        >>> found = await node.trace.search(text="payment")
-        >>> trace = await node.trace.read(found.traces[0].id)
+        >>> found = await node.traces.search(text="payment")
+        >>> trace = await node.traces.read(found.traces[0].id)
         >>> [event.text for event in trace.spans[0].events]
         ['card charged']
     """
@@ -44,8 +44,8 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
         >>> await node.wait_ready()
         >>> with microos.span("checkout", order="o-1"):
         ...     pass
-        >>> found = await node.trace.search(text="checkout")
-        >>> (span,) = (await node.trace.read(found.traces[0].id)).spans
+        >>> found = await node.traces.search(text="checkout")
+        >>> (span,) = (await node.traces.read(found.traces[0].id)).spans
         >>> span.kind, span.name, span.fields
         ('span', 'checkout', {'order': 'o-1'})
     """
@@ -117,13 +117,13 @@ class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):
         >>> await node.wait_ready()
         >>> with microos.span("invoice"):
         ...     pass
-        >>> summary = (await node.trace.search(text="invoice")).traces[0]
+        >>> summary = (await node.traces.search(text="invoice")).traces[0]
         >>> summary.name, summary.error, len(summary.id)
         ('invoice', '', 32)
     """
 
     id: str
-    """The trace ID, to pass to `node.trace.read`."""
+    """The trace ID, to pass to `node.traces.read`."""
     name: str
     """The name of the root span."""
     service: str

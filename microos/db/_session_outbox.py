@@ -43,7 +43,7 @@ class Outbox:
         >>> table = microos.db.outbox_table(sqlalchemy.MetaData())
         >>> table.create(engine)
         >>> outbox = await node.db.outbox(engine, table)
-        >>> async with node.event.topic("order.placed", int).subscribe() as events:
+        >>> async with node.events.topic("order.placed", int).subscribe() as events:
         ...     with engine.begin() as connection:
         ...         id = outbox.publish(connection, "order.placed", 995, key="o-1")
         ...     print((await anext(events)).value)
@@ -99,7 +99,7 @@ class Outbox:
         Args:
             session: A `Session`, `AsyncSession`, `Connection` or `AsyncConnection`, including
                 SQLModel's, on the database that you passed to `Databases.outbox`.
-            topic: A topic name, or the result of `node.event.topic`, whose type validates `value`.
+            topic: A topic name, or the result of `node.events.topic`, whose type validates `value`.
             value: The payload, at most 1 MiB when encoded.
             key: The partition key, as for `Topic.publish`. By default the event has none.
             metadata: Up to 28 headers, as a mapping from strings to strings.

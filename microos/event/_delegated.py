@@ -44,7 +44,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
         >>> @mailer.on("order.placed", group="mailer", durable=True)
         ... async def confirm(order: str) -> None: ...
         >>> await node.wait_ready()
-        >>> (group,) = await node.event.groups()
+        >>> (group,) = await node.events.groups()
         >>> group.name, group.patterns, len(group.consumers), group.lag
         ('mailer', ('order.placed',), 1, 0)
     """

@@ -1,6 +1,6 @@
-"""The public API for durable events: `node.event`.
+"""The public API for durable events: `node.events`.
 
-    await node.event.topic("order.placed", Order).publish(order, key=order.id)
+    await node.events.topic("order.placed", Order).publish(order, key=order.id)
 
 An event is stored first (`event/_writer.py`), and then delivered at most once to transient
 subscribers (`event/_transient.py`) and at least once to each consumer group
@@ -61,7 +61,7 @@ T = TypeVar("T")
 
 
 class Events(Handle):
-    """The cluster's durable event log, available as `node.event`.
+    """The cluster's durable event log, available as `node.events`.
 
     Use `topic` to publish and subscribe. The other methods search the log and manage consumer
     groups, dead letters and retention. To consume events in a group, declare a handler with
@@ -71,9 +71,9 @@ class Events(Handle):
     cancel any other method, its change may still take effect.
 
     Example:
-        >>> await node.event.topic("order.placed", int).publish(995, key="o-1", id="o-1")
+        >>> await node.events.topic("order.placed", int).publish(995, key="o-1", id="o-1")
         'o-1'
-        >>> [(event.topic, event.value) for event in await node.event.search("order.*")]
+        >>> [(event.topic, event.value) for event in await node.events.search("order.*")]
         [('order.placed', 995)]
     """
 
@@ -345,8 +345,9 @@ class Events(Handle):
             UnavailableError: If the timeout expires or the event store is unreachable.
 
         Example:
-            >>> ids = await node.event.topic("order.placed", int).publish_many([500, 995, 700])
-            >>> [event.value for event in await node.event.search("order.*", limit=2, reverse=True)]
+            >>> ids = await node.events.topic("order.placed", int).publish_many([500, 995, 700])
+            >>> newest = await node.events.search("order.*", limit=2, reverse=True)
+            >>> [event.value for event in newest]
             [700, 995]
         """
         check_patterns([topic])

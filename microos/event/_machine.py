@@ -77,7 +77,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
     """The cluster's retention policy for durable events, as returned by `Events.retention`.
 
     Example:
-        >>> await node.event.retention(seconds=3600, quotas={"audit.login": 1_000_000})
+        >>> await node.events.retention(seconds=3600, quotas={"audit.login": 1_000_000})
         Retention(seconds=3600, size=1073741824, quotas={'audit.login': 1000000})
     """
 

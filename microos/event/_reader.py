@@ -137,7 +137,7 @@ class StoreReads:
             self._kernel.runtime.observe,
             "warning",
             "messages.message_failed",
-            subscriber="node.event",
+            subscriber="node.events",
             topic=topic,
             error=reason,
         )
@@ -153,7 +153,7 @@ class EventReader(ClosableIterator[Event[T]]):
     Don't instantiate this class yourself.
 
     Example:
-        >>> placed = node.event.topic("order.placed", int)
+        >>> placed = node.events.topic("order.placed", int)
         >>> ids = await placed.publish_many([500, 995])
         >>> async with placed.subscribe(since=0) as events:
         ...     print((await anext(events)).value, (await anext(events)).value)

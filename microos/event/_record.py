@@ -39,9 +39,9 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     by declaring a second parameter of this type.
 
     Example:
-        >>> await node.event.topic("order.placed", int).publish(995, key="o-1", id="o-1")
+        >>> await node.events.topic("order.placed", int).publish(995, key="o-1", id="o-1")
         'o-1'
-        >>> (event,) = await node.event.search("order.placed")
+        >>> (event,) = await node.events.search("order.placed")
         >>> event.topic, event.key, event.value
         ('order.placed', 'o-1', 995)
     """
@@ -91,9 +91,9 @@ class FailedEvent(msgspec.Struct, frozen=True):
         >>> @refunds.on("refund.requested", group="refunds", durable=True, attempts=1)
         ... async def refund(order: dict) -> None:
         ...     order["iban"]
-        >>> await node.event.topic("refund.requested").publish({"total": 995}, id="r-1")
+        >>> await node.events.topic("refund.requested").publish({"total": 995}, id="r-1")
         'r-1'
-        >>> while not (letters := await node.event.dead_letters("refunds")):
+        >>> while not (letters := await node.events.dead_letters("refunds")):
         ...     await asyncio.sleep(0.1)
         >>> letters[0].event_id, letters[0].value, letters[0].attempts
         ('r-1', {'total': 995}, 1)

@@ -34,7 +34,7 @@ class Topic(Handle, Generic[T]):
     the events may still be stored, so pass explicit event IDs if you intend to retry.
 
     Example:
-        >>> placed = node.event.topic("order.placed", int)
+        >>> placed = node.events.topic("order.placed", int)
         >>> async with placed.subscribe() as events:
         ...     await placed.publish(995, key="o-1", id="o-1")
         ...     (await anext(events)).value
@@ -95,12 +95,12 @@ class Topic(Handle, Generic[T]):
             ValueError: If the topic is a pattern or a platform topic.
 
         Example:
-            >>> placed = node.event.topic("order.placed", int)
+            >>> placed = node.events.topic("order.placed", int)
             >>> await placed.publish(995, key="o-1", id="o-1")
             'o-1'
             >>> await placed.publish(995, key="o-1", id="o-1")  # A duplicate, which is ignored.
             'o-1'
-            >>> len(await node.event.search("order.placed"))
+            >>> len(await node.events.search("order.placed"))
             1
         """
         (found,) = await self.publish_many(

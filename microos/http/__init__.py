@@ -1,6 +1,6 @@
-"""HTTP integration: the node's web application, authentication middleware and client adapters.
+"""HTTP: the node's web application, authentication middleware and client adapters.
 
-The modules `fastapi`, `starlette`, `flask`, `django` and `gunicorn` are the framework integrations.
+To run a node inside a web framework, see `microos.integrations`.
 """
 
 from typing import TYPE_CHECKING

@@ -205,7 +205,7 @@ async def take_snapshot(
 
     async def current_groups() -> tuple[GroupInfo, ...]:
         # Hiding the groups whose topics the caller can't read would give a false all-clear.
-        groups, tasks = await node.event._all_groups(), TaskReading(0.0)
+        groups, tasks = await node.events._all_groups(), TaskReading(0.0)
         fields["groups"] = _with_task_backlogs(groups, tasks)
         if kernel.log.has_leader:
             tasks = fields["tasks"] = await node._task_inspector.summarize_all(timeout)

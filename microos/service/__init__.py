@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
+    from microos._endpoints.remote import Caller, Remote, RemoteStream, remote
+    from microos._endpoints.stream import Stream
     from microos.rpc.metadata import Metadata
     from microos.service._current import Call, Resource, current_call
-    from microos.service._remote import Caller, Remote, RemoteStream, remote
     from microos.service._service import Service
     from microos.service._serving import HandlerCall
-    from microos.service._stream import Stream
 
 __all__ = [
     "Call",

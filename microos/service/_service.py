@@ -33,6 +33,10 @@ from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.exceptions import mark_as_request_error
 from microos._base.types import Address
+from microos._endpoints.endpoint import Endpoint
+from microos._endpoints.protection import RateLimit
+from microos._endpoints.remote import DECLARATION
+from microos._endpoints.types import is_async
 from microos._security.access import check_scope_name
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
 from microos.errors import LimitError
@@ -47,14 +51,10 @@ from microos.event._topic import (
 )
 from microos.monitor._checks import HealthCheck
 from microos.service._current import Resource
-from microos.service._endpoint import Endpoint
-from microos.service._protection import RateLimit
-from microos.service._remote import DECLARATION
-from microos.service._types import is_async
 from microos.sync._leader_task import LeaderTask
 
 if TYPE_CHECKING:
-    from microos.service._cron_schedule import CronSchedule
+    from microos.task._cron_schedule import CronSchedule
 
 V = TypeVar("V")
 """The value that a lifespan hook yields."""
@@ -391,7 +391,7 @@ class Service:
 
         The handler receives the published value and, if it has a second parameter, the topic. By
         default, delivery is at most once: the handler sees the messages (`Node.publish`) and events
-        (`Node.event`) that are published while its node is running.
+        (`Node.events`) that are published while its node is running.
 
         With `durable=True`, the handler receives only events, and delivery is at least once, even
         across crashes. A durable handler can annotate its second parameter as `microos.Event` to
@@ -427,7 +427,7 @@ class Service:
             >>> @mailer.on("order.placed", group="mailer", durable=True)
             ... async def send_confirmation(order_id: str) -> None:
             ...     await outbox.put(f"Thank you for order {order_id}")
-            >>> _ = await node.event.topic("order.placed").publish("o-1")
+            >>> _ = await node.events.topic("order.placed").publish("o-1")
             >>> await outbox.get()
             'Thank you for order o-1'
         """
@@ -595,7 +595,7 @@ class Service:
             ...     print(f"closing the books at {tick}")
         """
         from microos._values.times import is_datetime_type
-        from microos.service._cron_schedule import CronSchedule  # Most services have no schedule.
+        from microos.task._cron_schedule import CronSchedule  # Most services have no schedule.
 
         schedule = CronSchedule(self.name, expression, timezone, overlap, catch_up)
         declare_task = self.task(attempts=attempts, timeout=timeout)

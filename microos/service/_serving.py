@@ -43,6 +43,9 @@ from microos._base.codec import encode
 from microos._base.exceptions import mark_as_request_error, unwrap_group
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
+from microos._endpoints.endpoint import Endpoint
+from microos._endpoints.protection import BY_ACCOUNT, BY_SERVICE, ConcurrencyLimiter, RateLimiter
+from microos._endpoints.types import is_async
 from microos._execution.handle import run_inline
 from microos._execution.portal.activity import activity_context
 from microos._execution.portal.proxy import Adapter, SameLoopAdapter
@@ -62,10 +65,7 @@ from microos.router._middleware import compose
 from microos.rpc.messages import COMMAND, JSON, STREAMS, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
-from microos.service._endpoint import Endpoint
-from microos.service._protection import BY_ACCOUNT, BY_SERVICE, ConcurrencyLimiter, RateLimiter
 from microos.service._service import Service
-from microos.service._types import is_async
 from microos.settings import RpcSettings
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 

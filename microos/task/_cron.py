@@ -21,14 +21,14 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
+from microos._endpoints.endpoint import Endpoint
 from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import INTERNAL
 from microos._values.times import to_datetime
 from microos.errors import LimitError, UnavailableError, UncertainError
-from microos.service._cron_schedule import CronExpression, CronSchedule
-from microos.service._endpoint import Endpoint
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 from microos.sync._lock import Lease
+from microos.task._cron_schedule import CronExpression, CronSchedule
 from microos.task._inspector import TaskInspector
 from microos.task._machine import TaskMachine, Verdict
 from microos.task._record import TIME_MAX

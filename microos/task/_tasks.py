@@ -20,6 +20,8 @@ from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import encode
 from microos._cluster.kernel import Kernel
+from microos._endpoints.endpoint import Endpoint, TypedContract
+from microos._endpoints.remote import DECLARATION, take_options
 from microos._execution.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED
 from microos._values.times import Duration, Instant, to_seconds, to_unix_time
@@ -37,8 +39,6 @@ from microos.event._store import in_batches
 from microos.event._topic import DurableSubscription, check_task_name
 from microos.event._transient import MessageSubscriber
 from microos.router._error_classes import restore
-from microos.service._endpoint import Endpoint, TypedContract
-from microos.service._remote import DECLARATION, take_options
 from microos.task._machine import CancelTask, DelayEvent, EnqueueTask, RetryTask
 from microos.task._record import FINISHED, TIME_MAX, TaskStatus, decode_error
 from microos.task._store import POLL_WAIT, FoundTask, TaskLookup, TaskStore

@@ -13,16 +13,16 @@ from typing import Any, TypeVar
 import trio
 
 from microos import aio, blocking
+from microos._endpoints.types import is_async
 from microos._execution.portal.event_loop import AsyncioFrontEnd
 from microos._execution.portal.node_thread import NodeThread
 from microos._execution.portal.proxy import handle_of
 from microos._execution.portal.threads import ThreadBlock
 from microos._node.node import Node
-from microos._node.open import open as open_in_trio
-from microos._node.open import opener
+from microos._startup.open import open as open_in_trio
+from microos._startup.open import opener
 from microos.auth._new_secret import generate_secret
 from microos.service._service import Service
-from microos.service._types import is_async
 from microos.settings import Settings
 from microos.testing._accounts import AccountAccess, Accounts, Policy, catch_up, set_up_accounts
 from microos.testing._daemons import TIMEOUT

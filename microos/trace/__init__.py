@@ -3,7 +3,7 @@
     with microos.span("checkout", order=order.id) as span:
         span.event("paid")
 
-Use `node.trace` to search and read traces.
+Use `node.traces` to search and read traces.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""Implements `node.trace`, which stores, searches and reads distributed traces.
+"""Implements `node.traces`, which stores, searches and reads distributed traces.
 
     spans in memory ── retained trace IDs ─▶ first replica owner ── queries all nodes ─▶ KV store
 
@@ -102,14 +102,14 @@ TraceExporter = BackgroundSender[Sequence[Span]]
 
 
 class Trace(msgspec.Struct, frozen=True):
-    """A trace with all of its spans, as returned by `node.trace.read`.
+    """A trace with all of its spans, as returned by `node.traces.read`.
 
     Example:
         >>> await node.wait_ready()
         >>> with microos.span("order"), microos.span("reserve stock"):
         ...     pass
-        >>> found = await node.trace.search(text="order")
-        >>> trace = await node.trace.read(found.traces[0].id)
+        >>> found = await node.traces.search(text="order")
+        >>> trace = await node.traces.read(found.traces[0].id)
         >>> sorted(span.name for span in trace.spans), trace.missing
         (['order', 'reserve stock'], ())
     """
@@ -123,13 +123,13 @@ class Trace(msgspec.Struct, frozen=True):
 
 
 class TraceSearchResult(msgspec.Struct, frozen=True):
-    """The result of `node.trace.search`.
+    """The result of `node.traces.search`.
 
     Example:
         >>> await node.wait_ready()
         >>> with microos.span("shipment"):
         ...     pass
-        >>> found = await node.trace.search(text="shipment")
+        >>> found = await node.traces.search(text="shipment")
         >>> [trace.name for trace in found.traces], found.missing
         (['shipment'], ())
     """
@@ -156,7 +156,7 @@ _decode_describe: Decoder[tuple[TraceQuery, list[str]] | None] = Decoder(
 
 
 class Traces(Handle):
-    """Cluster-wide access to traces, available as `node.trace`.
+    """Cluster-wide access to traces, available as `node.traces`.
 
     Cancelling `read` or `search` has no side effects.
 
@@ -164,8 +164,8 @@ class Traces(Handle):
         >>> await node.wait_ready()
         >>> with microos.span("refund", order="o-1"):
         ...     pass
-        >>> found = await node.trace.search(text="refund")
-        >>> trace = await node.trace.read(found.traces[0].id)
+        >>> found = await node.traces.search(text="refund")
+        >>> trace = await node.traces.read(found.traces[0].id)
         >>> [span.name for span in trace.spans]
         ['refund']
     """
@@ -173,7 +173,7 @@ class Traces(Handle):
     def __init__(
         self, kernel: Kernel, kv: Kv, settings: TraceSettings, name: str, service: str
     ) -> None:
-        """Don't instantiate this class; use `node.trace`."""
+        """Don't instantiate this class; use `node.traces`."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.telemetry.recorder

@@ -17,8 +17,8 @@ class SpanRow(msgspec.Struct, frozen=True):
         >>> await node.wait_ready()
         >>> with microos.span("report"), microos.span("query"):
         ...     pass
-        >>> found = await node.trace.search(text="report")
-        >>> trace = await node.trace.read(found.traces[0].id)
+        >>> found = await node.traces.search(text="report")
+        >>> trace = await node.traces.read(found.traces[0].id)
         >>> for row in microos.trace.span_tree(trace.spans):
         ...     print("  " * row.depth + row.span.name)
         report

@@ -110,9 +110,9 @@ class PackageCheck:
         self.node.discovery.announce(self.name)
 
     async def event(self) -> None:
-        assert [event.value for event in await self.node.event.search("order.placed")] == [1]
+        assert [event.value for event in await self.node.events.search("order.placed")] == [1]
         await self.node.publish("order.seen", 1)
-        await in_time(self.node.event.topic(self.name).publish(1, timeout=TIMEOUT))
+        await in_time(self.node.events.topic(self.name).publish(1, timeout=TIMEOUT))
 
     async def kv(self) -> None:
         things: Bucket[str] = self.node.kv.bucket("things", str)
@@ -143,7 +143,7 @@ class PackageCheck:
         await lock.__aexit__(None, None, None)
 
     async def trace(self) -> None:
-        found = await self.node.trace.search()
+        found = await self.node.traces.search()
         assert {*found.missing} <= self.others
 
 
@@ -153,7 +153,7 @@ async def prepare(cluster: Cluster) -> None:
     await node.auth.accounts.create("ann", secret="correct horse")
     await node.auth.issue("ann", "correct horse")  # The first token creates the signing key.
     await node.config.set("orders.limit", 5)
-    await node.event.topic("order.placed").publish(1)
+    await node.events.topic("order.placed").publish(1)
 
 
 async def serve(cluster: Cluster, machine: int, database: str) -> None:

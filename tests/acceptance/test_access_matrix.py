@@ -238,18 +238,18 @@ RESOURCES = [
     Resource(
         "topic",
         [
-            lambda node: node.event.search(SECRET),
-            lambda node: node.event.search(),
-            lambda node: node.event.chain("key"),
-            lambda node: first(node.event.topic(SECRET).subscribe(since=1.0)),
-            lambda node: first(node.event.topic("*").subscribe(since=1.0)),
-            lambda node: node.event.groups(),
+            lambda node: node.events.search(SECRET),
+            lambda node: node.events.search(),
+            lambda node: node.events.chain("key"),
+            lambda node: first(node.events.topic(SECRET).subscribe(since=1.0)),
+            lambda node: first(node.events.topic("*").subscribe(since=1.0)),
+            lambda node: node.events.groups(),
             receive,
             send,
         ],
         [
-            lambda node: node.event.topic(SECRET).publish(SECRET),
-            lambda node: node.event.topic(SECRET).publish(SECRET, delay=1e6),
+            lambda node: node.events.topic(SECRET).publish(SECRET),
+            lambda node: node.events.topic(SECRET).publish(SECRET, delay=1e6),
         ],
         {
             **dict.fromkeys(("event.search", "event.topics", "event.groups"), {}),
@@ -274,20 +274,23 @@ RESOURCES = [
     ),
     Resource(
         "dead letters",
-        [lambda node: node.event.search(DEAD), lambda node: node.event.search("*.dlq")],
+        [lambda node: node.events.search(DEAD), lambda node: node.events.search("*.dlq")],
         [
-            lambda node: node.event.topic(DEAD).publish(SECRET),
-            lambda node: node.event.retry("orders"),
+            lambda node: node.events.topic(DEAD).publish(SECRET),
+            lambda node: node.events.retry("orders"),
         ],
         {"event.search": {"topic": DEAD}, "event.retry_topic": {"topic": "orders"}},
     ),
     Resource(
         "failing events",
-        [lambda node: node.event.failing("failing"), lambda node: node.event.dead_letters("dead")],
         [
-            lambda node: node.event.retry_one("failing", "1"),
-            lambda node: node.event.skip("dead", "1"),
-            lambda node: node.event.discard("failing"),
+            lambda node: node.events.failing("failing"),
+            lambda node: node.events.dead_letters("dead"),
+        ],
+        [
+            lambda node: node.events.retry_one("failing", "1"),
+            lambda node: node.events.skip("dead", "1"),
+            lambda node: node.events.discard("failing"),
         ],
         {
             "event.failing": {"group": "failing"},
@@ -305,14 +308,14 @@ RESOURCES = [
             lambda node: node._task_inspector.summarize(2.0),
             lambda node: node._task_inspector.search(TASK.name, None, 500, 2.0),
             lambda node: node._task_inspector.read_task(SECRET, 2.0),
-            lambda node: node.event.search(TASK_TOPIC),
-            lambda node: node.event.search("microos.task.**"),
+            lambda node: node.events.search(TASK_TOPIC),
+            lambda node: node.events.search("microos.task.**"),
         ],
         [
             lambda node: node.tasks.enqueue(TASK, ""),
             lambda node: node.tasks.get(SECRET, TASK).cancel(),
             lambda node: node.tasks.get(SECRET, TASK).retry(),
-            lambda node: node.event.retry(TASK_TOPIC),
+            lambda node: node.events.retry(TASK_TOPIC),
         ],
         {
             "event.search": {"topic": TASK_TOPIC},
@@ -373,12 +376,12 @@ RESOURCES = [
     Resource(
         "trace",
         [
-            lambda node: node.trace.read(TRACE),
-            lambda node: node.trace.search(text=SECRET),
+            lambda node: node.traces.read(TRACE),
+            lambda node: node.traces.search(text=SECRET),
         ],
         [
-            lambda node: node.trace.delete("6" * 32),
-            lambda node: node.trace._ids_with_prefix("5555", 1.0),
+            lambda node: node.traces.delete("6" * 32),
+            lambda node: node.traces._ids_with_prefix("5555", 1.0),
         ],
         {"trace": {"id": TRACE}, "traces": {"text": SECRET}},
         is_data=False,
@@ -435,10 +438,10 @@ RESOURCES = [
         writes=[
             lambda node: node.routes.split("other", {"2": 0.0}),
             lambda node: node.config.set("routes", {}, namespace="microos"),
-            lambda node: node.event.retention(seconds=1e6),
-            lambda node: node.event.retry_one("readers", "1"),
-            lambda node: node.event.skip("readers", "1"),
-            lambda node: node.event.discard("readers"),
+            lambda node: node.events.retention(seconds=1e6),
+            lambda node: node.events.retry_one("readers", "1"),
+            lambda node: node.events.skip("readers", "1"),
+            lambda node: node.events.discard("readers"),
         ],
         commands={"route": {"service": "other", "shares": {}}},
         is_data=False,
@@ -624,7 +627,7 @@ class Matrix:
         await node.kv.bucket(f"{SECRET}-memory").put(SECRET, SECRET)
         await node.kv.bucket(f"{SECRET}-durable", durable=True).put(SECRET, SECRET)
         for topic in (SECRET, DEAD, f"{SECRET}-poison"):
-            await node.event.topic(topic).publish(SECRET, key="key")
+            await node.events.topic(topic).publish(SECRET, key="key")
         await node.tasks.enqueue(TASK, SECRET, id=SECRET)
         await node.tasks.enqueue(
             microos.remote(SCHEDULE.name, returns=str), id=f"{SECRET}-2", delay=1e6
@@ -664,7 +667,7 @@ class Matrix:
         span = Span(
             TRACE, "1" * 16, "span", SECRET, "n0", "", node._kernel.runtime.clock.wall(), 1.0
         )
-        holder.trace._schedule(TRACE, [span])
+        holder.traces._schedule(TRACE, [span])
         cluster.start_soon(self._keep_busy)
         await cluster.sleep(5.0)
 

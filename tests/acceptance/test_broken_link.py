@@ -109,7 +109,7 @@ def test_a_client_moves_on_from_the_member_that_it_cannot_reach(how: LinkFault) 
 
     async def scenario(cluster: Cluster) -> None:
         client = cluster[await start_node(cluster, "client")]
-        orders = cluster[0].event.topic("order.placed", int)
+        orders = cluster[0].events.topic("order.placed", int)
         await orders.publish(1)
         await cluster.wait_until(lambda: handled == [1], 10.0)
 

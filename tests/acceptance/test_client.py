@@ -342,7 +342,7 @@ def test_a_client_keeps_up_with_large_events_without_snapshots(
         await cluster.ready()
         client = await start_client(cluster, 1)
         record_snapshots(monkeypatch, snapshots)
-        topic = cluster[0].event.topic("photo.taken")
+        topic = cluster[0].events.topic("photo.taken")
         for _ in range(40):
             await topic.publish(bytes(200_000))
         assert await cluster[0].config.set("count", 1) == 1

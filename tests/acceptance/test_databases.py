@@ -105,7 +105,7 @@ def test_a_node_uses_two_databases_that_others_serve() -> None:
             assert await cluster[0].db.tables(database) == {
                 "orders": {"customer": "text", "total": "integer", "note": "text"}
             }
-            traces = await cluster[3].trace.search(text=f"db.{database}.write")
+            traces = await cluster[3].traces.search(text=f"db.{database}.write")
             assert len(traces.traces) == 4
 
         for error in (OverloadedError("too many calls"), UnauthorizedError("not allowed")):
@@ -303,17 +303,17 @@ def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(
         orders = node.db.table("orders", int, database="foo")
 
         async def published(topic: str, *values: int) -> None:
-            while [event.value for event in await node.event.search(topic)] != [*values]:
+            while [event.value for event in await node.events.search(topic)] != [*values]:
                 await cluster.sleep(1.0)
 
-        await node.event.retention(quotas={"full": 1})
+        await node.events.retention(quotas={"full": 1})
         for number in range(5):
             await orders.put("o", number, publish={"full": number, "free": number})
         await published("free", 0, 1, 2, 3, 4)
         await orders.put("o", 5, publish={"free": 5})
         await published("free", 0, 1, 2, 3, 4, 5)
-        assert await node.event.search("full") == []
-        await node.event.retention(quotas={"full": 0})
+        assert await node.events.search("full") == []
+        await node.events.retention(quotas={"full": 0})
         await published("full", 0, 1, 2, 3, 4)
 
     run_cluster(scenario, 1, seed=8, within=300.0)
@@ -328,7 +328,7 @@ def test_first_event_of_an_outbox_is_as_prompt_as_later_ones(server: Server, wri
             orders = cluster[writer].db.table("orders", int, database="bar")
             await orders.put("o", number, publish={"order.put": number})
             await cluster.sleep(1.0)
-            assert len(await cluster[2].event.search("order.put")) == number
+            assert len(await cluster[2].events.search("order.put")) == number
 
         await cluster.ready()
         for number in (0, 1):
@@ -374,7 +374,7 @@ def test_events_are_committed_with_their_record_and_published_once(server: Serve
                     written.append((id, total))
 
         async def published() -> list[tuple[str, int]]:
-            events = await node.event.search("order.put", limit=1000)
+            events = await node.events.search("order.put", limit=1000)
             return [(event.key, event.value["total"]) for event in events]
 
         await orders.create("o-0", Order("ann", 0))

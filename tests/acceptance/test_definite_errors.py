@@ -129,22 +129,22 @@ def test_interrupted_remedies_for_dead_letters_are_uncertain(
     async def scenario(cluster: Cluster, orders: Node, operator: Node) -> None:
         member = cluster[0]
         for topic in ("order.paid", "order.placed", "order.sent", "order.shipped"):
-            await member.event.topic(topic).publish("poison")
+            await member.events.topic(topic).publish("poison")
         await test_untrusted_resources.grant(member, orders, "microos:event:write")
         await cluster.sleep(5.0)
-        letters = await member.event.dead_letters("shipping")
+        letters = await member.events.dead_letters("shipping")
 
         lose_responses(monkeypatch, orders, "microos.event.resolve")
         with pytest.raises(UncertainError):
-            await orders.event.skip("shipping", letters[0].id, timeout=0.5)
-        assert len(await member.event.dead_letters("shipping")) == 3
+            await orders.events.skip("shipping", letters[0].id, timeout=0.5)
+        assert len(await member.events.dead_letters("shipping")) == 3
 
         for remedy in (
-            partial(member.event.discard, "shipping"),
-            partial(member.event.retry, "order.shipped"),
+            partial(member.events.discard, "shipping"),
+            partial(member.events.retry, "order.shipped"),
         ):
             with monkeypatch.context() as patch:
-                fail_after(patch, member.event._failures, "_execute", 1)
+                fail_after(patch, member.events._failures, "_execute", 1)
                 with pytest.raises(UncertainError, match="a later step failed"):
                     await remedy()
 

@@ -107,7 +107,7 @@ def members(*groups: Group) -> Callable[[int], list[Service]]:
 async def joined(cluster: Cluster, *groups: Group) -> None:
     """Wait until every consumer of these groups has been assigned partitions."""
     await cluster.ready()
-    state = cluster.nodes[0].event._consumer_groups.machine.groups
+    state = cluster.nodes[0].events._consumer_groups.machine.groups
 
     def all_joined() -> bool:
         return all(
@@ -129,7 +129,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
     @shop.rpc
     async def place(id: int) -> str:
         traces.append(headers()["traceparent"].split("-")[1])
-        return await microos.current_node().event.topic("order.placed").publish(Order(id))
+        return await microos.current_node().events.topic("order.placed").publish(Order(id))
 
     async def scenario(cluster: Cluster) -> None:
         for number in (1, 2, 3):
@@ -140,7 +140,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
         await joined(cluster, group)
         a, d = cluster[0], cluster[3]
 
-        async with d.event.topic("order.*", Order).subscribe() as events:
+        async with d.events.topic("order.*", Order).subscribe() as events:
             id = await a.call(place, 1)
             started = cluster.now
             event = await anext(events)
@@ -153,8 +153,8 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
         (run,) = group.runs
         assert (run.value, run.event) == (Order(1), event)
 
-        async with d.event.topic("file.*", bytes).subscribe() as files:
-            topic = a.event.topic("file.saved")
+        async with d.events.topic("file.*", bytes).subscribe() as files:
+            topic = a.events.topic("file.saved")
             await topic.publish(
                 b"\xff\x00", key="k", id="i", metadata={"by": "ann"}, content_type="image/png"
             )
@@ -163,12 +163,12 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
             assert (file.key, file.id, file.metadata) == ("k", "i", {"by": "ann"})
             await topic.publish(bytes(1_000_000))
             assert (await anext(files)).value == bytes(1_000_000)
-            async with d.event.topic("**").subscribe(since=0, metadata={"by": "ann"}) as of_ann:
+            async with d.events.topic("**").subscribe(since=0, metadata={"by": "ann"}) as of_ann:
                 assert (await anext(of_ann)).id == "i"
             with pytest.raises(LimitError, match=r"file\.saved.* limit of 1048576") as rejected:
                 await topic.publish(bytes(limits.EVENT_MAX + 1))
             assert rejected.value.reason == "size"
-        await a.event.topic("order.paid").publish('{"id": 2}', content_type="application/json")
+        await a.events.topic("order.paid").publish('{"id": 2}', content_type="application/json")
         await cluster.wait_until(lambda: group.values == [Order(1), Order(2)], 1.0)
 
         # Messages are only sent to nodes that subscribe to their topic.
@@ -195,7 +195,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, group)
-        topic = cluster[0].event.topic("order.placed", int)
+        topic = cluster[0].events.topic("order.placed", int)
         for id in range(60):
             await topic.publish(id)
         await cluster.sleep(1.0)
@@ -204,7 +204,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None
 
         leader = cluster.leader()
         publisher = (leader + 1) % 3
-        topic = cluster[publisher].event.topic("order.placed", int)
+        topic = cluster[publisher].events.topic("order.placed", int)
 
         async def hang(run: Run) -> None:
             if run.machine == leader:
@@ -228,7 +228,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None
         assert cluster.now > started
         again = Counter(run.value for run in group.runs if run.value >= 100)
         assert {value for value, count in again.items() if count > 1} == unacknowledged
-        (found,) = await cluster[publisher].event.search("order.placed", reverse=True, limit=1)
+        (found,) = await cluster[publisher].events.search("order.placed", reverse=True, limit=1)
         assert (found.id, found.value) == (last, 400)
 
     run_cluster(scenario, 3, seed=51, settings=SETTINGS, services=members(group))
@@ -237,7 +237,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None
 def key_of(cluster: Cluster, machine: int) -> str:
     """Return a key whose partition is assigned to the consumer on `machine`."""
     node = cluster[machine]
-    state = node.event._consumer_groups.machine.groups["mailer"]
+    state = node.events._consumer_groups.machine.groups["mailer"]
     names = {member: found.node for member, found in state.consumers}
     for number in range(10_000):
         owner = state.partitions[key_hash(str(number), 0) % PARTITIONS].owner
@@ -270,7 +270,7 @@ class Publisher:
         keys, ids = [key for _, key, _ in values], [f"{self.name}{n}" for _, _, n in values]
         # If the node crashes, the call never returns.
         with trio.move_on_after(3.0), suppress(MicroosError):
-            topic = node.event.topic("order.placed")
+            topic = node.events.topic("order.placed")
             await topic.publish_many(values, keys=keys, ids=ids, timeout=2.0)
             return True
         return False
@@ -332,11 +332,11 @@ def test_majority_side_of_a_partition_publishes_and_both_sides_send_messages() -
             await cluster.sleep(1.0)
             cluster.partition((0, 1, 2), (3, 4))
             await cluster.sleep(4.0 * cluster.bounds.E)
-            topic = cluster[0].event.topic("order.placed", int)
+            topic = cluster[0].events.topic("order.placed", int)
             for id in range(20):
                 await topic.publish(id, key=str(id % 5))
             with pytest.raises(NoQuorumError):
-                await cluster[3].event.topic("order.placed", int).publish(-1, timeout=1.0)
+                await cluster[3].events.topic("order.placed", int).publish(-1, timeout=1.0)
             await cluster[2].publish("chat.said", "here")
             await cluster[3].publish("chat.said", "there")
             assert (await anext(ours)).value == "here"
@@ -344,7 +344,7 @@ def test_majority_side_of_a_partition_publishes_and_both_sides_send_messages() -
             await cluster.wait_until(lambda: len(group.runs) >= 20, TTL + cluster.bounds.E + 1.0)
             cluster.heal()
             await cluster.ready()
-            await cluster[3].event.topic("order.placed", int).publish(20, key="0")
+            await cluster[3].events.topic("order.placed", int).publish(20, key="0")
         await cluster.wait_until(lambda: len(group.runs) == 21, 5.0)
         for key in range(5):
             assert [id for id in group.values if id % 5 == key] == [*range(key, 21, 5)]
@@ -366,16 +366,16 @@ def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, slow, fast)
-        topic = cluster[0].event.topic("order.placed", int)
+        topic = cluster[0].events.topic("order.placed", int)
         for begin in range(0, 400, 40):
             await topic.publish_many(range(begin, begin + 40), keys=["k"] * 40)
             await cluster.sleep(1.0)
             assert fast.values == [*range(begin + 40)]
-            behind = {group.name: group.lag for group in await cluster[2].event.groups()}
+            behind = {group.name: group.lag for group in await cluster[2].events.groups()}
             assert behind == {"slow": begin + 40, "fast": 0}
             await cluster.sleep(5.0)
         assert slow.values == [0]
-        partitions = cluster[0].event._consumer_groups.machine.groups["slow"].partitions
+        partitions = cluster[0].events._consumer_groups.machine.groups["slow"].partitions
         assert (
             sum(len(each.progress.pending) for each in partitions) == limits.EVENTS_PENDING_PER_KEY
         )
@@ -397,7 +397,7 @@ def test_suspended_consumer_does_not_start_events_that_were_reassigned() -> None
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, group)
         key = key_of(cluster, 0)
-        await cluster[2].event.topic("order.placed").publish_many(range(30), keys=[key] * 30)
+        await cluster[2].events.topic("order.placed").publish_many(range(30), keys=[key] * 30)
         await cluster.wait_until(lambda: bool(group.runs), 1.0)
         # Pausing the node also stalls its timers, including the session's.
         cluster.pause(0, TTL + 10.0)
@@ -419,7 +419,7 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, group)
-        events = cluster[2].event
+        events = cluster[2].events
         topic = events.topic("order.placed")
         await topic.publish(Order(7), key="ann", id="seven", metadata={"shop": "paris"})
         await topic.publish(Order(8), key="ann")
@@ -468,11 +468,11 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, group)
-        await cluster[0].event.retention(seconds=240)  # Chunks are rolled over after 6 s.
+        await cluster[0].events.retention(seconds=240)  # Chunks are rolled over after 6 s.
         for round in range(4):
             for number, topic in enumerate(("order.placed", "payment.made", "parcel.sent")):
                 for key in ("order-7", f"order-{round}0"):
-                    await cluster[number].event.topic(topic).publish(round, key=key)
+                    await cluster[number].events.topic(topic).publish(round, key=key)
             await cluster.sleep(11.0)
 
         cluster.start(3, data_dir=None)
@@ -485,7 +485,7 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
             note.node == 4 and isinstance(note.what, SnapshotRestored) for note in cluster.notes
         )
         expected = [(origin, round) for round in range(4) for origin in origins]
-        log = cluster[4].event._store
+        log = cluster[4].events._store
         assert isinstance(log, EventLog)
         closed = log.machine.closed
         needed = {each.file for each in closed if log.machine.chunk_in_memory(each) is None}
@@ -493,31 +493,31 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
         while not needed <= {*await chunk_files(cluster, 4)}:
             await cluster.sleep(0.1)
         cluster.partition((4,), (0, 1, 2, 3, 5))
-        chain = await cluster[4].event.chain("order-7")
+        chain = await cluster[4].events.chain("order-7")
         assert [(event.origin, event.value) for event in chain] == expected
         cluster.heal()
         cluster.crash(0)
         for node in (*(cluster[number] for number in (1, 2, 3, 4)), client):
-            chain = await node.event.chain("order-7")
+            chain = await node.events.chain("order-7")
             assert [(event.origin, event.value) for event in chain] == expected
 
         # Results are in log order.
-        events = await cluster[1].event.search(limit=100)
+        events = await cluster[1].events.search(limit=100)
         assert len(events) == 24
         assert events == sorted(events, key=lambda event: event.position)
         since, until = events[6].time, events[18].time
         for node in (cluster[3], cluster[4], client):
-            search = node.event.search
+            search = node.events.search
             assert await search() == events[:10]
             assert await search(limit=3, offset=5) == events[5:8]
             assert await search(limit=3, offset=5, reverse=True) == events[::-1][5:8]
             window = [event for event in events if since <= event.time < until]
             assert await search(since=since, until=until, limit=100) == window
             assert await search(origin="payments", key="order-7") == events[2::6]
-            async with node.event.topic("**").subscribe(since=since) as replay:
+            async with node.events.topic("**").subscribe(since=since) as replay:
                 replayed = [(await anext(replay)).position for _ in events[6:]]
             assert replayed == [event.position for event in events[6:]]
-            async with node.event.topic("**").subscribe(after=events[20].position) as resumed:
+            async with node.events.topic("**").subscribe(after=events[20].position) as resumed:
                 assert await anext(resumed) == events[21]
 
         # A restarted member resumes from its own chunk files.
@@ -525,13 +525,13 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
         await cluster.ready()
         before = group.values
         cluster.crash(2)
-        await client.event.topic("order.placed").publish_many(range(100, 120))
+        await client.events.topic("order.placed").publish_many(range(100, 120))
         cluster.restart(2)
         await cluster.wait_until(lambda: len(group.runs) == len(before) + 20, TTL + 10.0)
         assert sorted(group.values) == [*sorted(before), *range(100, 120)]
         await cluster.ready()
         cluster.partition((2,), (0, 1, 3, 4, 5))
-        chain = await cluster[2].event.chain("order-7")
+        chain = await cluster[2].events.chain("order-7")
         assert [(event.origin, event.value) for event in chain] == expected
 
     run_cluster(
@@ -562,7 +562,7 @@ def test_age_and_size_retention_hold_for_an_hour() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        events = cluster[0].event
+        events = cluster[0].events
         await events.retention(seconds=600)
         topic = events.topic("load.measured", bytes)
         published: list[float] = []
@@ -594,11 +594,11 @@ def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> No
 
     async def scenario(cluster: Cluster) -> None:
         await joined(cluster, slow, fast)
-        await cluster[0].event.retention(seconds=24)
-        await cluster[0].event.topic("order.placed").publish_many(range(100))
+        await cluster[0].events.retention(seconds=24)
+        await cluster[0].events.topic("order.placed").publish_many(range(100))
         for _ in range(30):
             await cluster.sleep(1.0)
-            await cluster[0].event.topic("other.topic").publish(None)
+            await cluster[0].events.topic("other.topic").publish(None)
         assert (
             await cluster[0].metrics.cluster("microos_events_expired", group="slow")
         ).value == 100
@@ -684,9 +684,9 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
             await cluster.sleep(TTL + 1.0)
 
         await cluster.sleep(5.0)  # The ring only changes a while after a node is declared dead.
-        events = await cluster[caller].event.search("microos.**", limit=1000)
+        events = await cluster[caller].events.search("microos.**", limit=1000)
         await cluster.sleep(10.0)
-        assert await cluster[caller].event.search("microos.**", limit=1000) == events
+        assert await cluster[caller].events.search("microos.**", limit=1000) == events
         names = [f"n{number}" for number in range(5)]
         assert system_event_fields(events, "member.joined") == sorted([*names, f"n{stopped}"])
         assert system_event_fields(events, "member.left") == [f"n{stopped}"]
@@ -731,7 +731,7 @@ def test_a_group_can_be_deleted_once_it_has_no_consumers() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        events = cluster[0].event
+        events = cluster[0].events
         with trio.fail_after(10.0):
             while not await events.groups():
                 await cluster.sleep(0.1)

@@ -135,7 +135,7 @@ def test_127_failing_keys_block_only_their_own_events(ordered: bool, expected: l
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        topic = cluster[0].event.topic("order", str)
+        topic = cluster[0].events.topic("order", str)
         await topic.publish_many(["poison"] * len(failing), keys=failing)
         await topic.publish_many(["same"] * 2 * len(failing), keys=failing * 2)
         await topic.publish("other", key=healthy)
@@ -161,10 +161,10 @@ def test_a_group_continues_without_events_that_stay_missing_for_a_minute(
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.retention(seconds=240)  # A chunk is closed after 10 s.
-        await cluster[0].event.topic("order").publish(1)
+        await cluster[0].events.retention(seconds=240)  # A chunk is closed after 10 s.
+        await cluster[0].events.topic("order").publish(1)
         await cluster.sleep(15.0)
-        await cluster[0].event.topic("order").publish(2)
+        await cluster[0].events.topic("order").publish(2)
         monkeypatch.setattr(EventLog, "load", load_open_chunk)
 
         await start_client(cluster, 1)

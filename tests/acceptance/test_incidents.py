@@ -182,13 +182,13 @@ def test_a_stuck_consumer_is_reported_but_one_that_is_catching_up_is_not() -> No
     async def scenario(cluster: Cluster) -> None:
         began = shop.time
         for order in range(120):
-            await cluster[0].event.topic("placed", int).publish(order, key="same")
+            await cluster[0].events.topic("placed", int).publish(order, key="same")
         [found] = await shop.expect("consumer_lag")
         assert found.since == pytest.approx(began, abs=1.0)
 
         shop.handler_time = 0.25
         await shop.expect(within=10.0)
-        [group] = await cluster[0].event.groups()
+        [group] = await cluster[0].events.groups()
         assert group.lag > 20
 
     shop.run(scenario)
@@ -200,7 +200,7 @@ def test_slow_disks_and_rejected_joins_are_found_and_cleared() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def write() -> None:
             for number in range(6):
-                await cluster[0].event.topic("written", int).publish(number)
+                await cluster[0].events.topic("written", int).publish(number)
                 await cluster.sleep(1.0)
 
         cluster.disk(2, sync=0.4)

@@ -256,7 +256,7 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
                     cluster.hub.drop_connections(f"n{number}", "n4", acknowledged=False)
                 await member.config.set("limit", turn)
                 await member.kv.bucket("prices", int).put("pen", turn)
-                await member.event.topic("order.placed", int).publish(turn)
+                await member.events.topic("order.placed", int).publish(turn)
                 await cluster.sleep(3.0)
 
                 assert await prices.get("pen") == client.config.get("limit") == turn
@@ -271,7 +271,7 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
         with pytest.raises(KeyError), client._kernel.telemetry.recorder.span("span", "job") as span:
             raise KeyError
         await cluster.sleep(4.0)
-        assert (await cluster[0].trace.read(span._trace.id.hex())).spans
+        assert (await cluster[0].traces.read(span._trace.id.hex())).spans
         assert handled == [0, 1, 2, 3]
         assert not noted(cluster, *ACCUSATIONS)
         assert cluster[0]._kernel.members.gossip.is_leaf(client._kernel.node_id)

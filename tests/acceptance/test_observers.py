@@ -47,9 +47,9 @@ def test_every_node_of_a_large_cluster_can_do_everything() -> None:
             await node.kv.bucket("carts", int).put(node.name, number)
             async with node.sync.lock("ledger") as lease:
                 assert lease.token > 0
-            topic = node.event.topic("order.placed", int)
+            topic = node.events.topic("order.placed", int)
             await topic.publish(number, key=node.name)
-            seen += [event.key for event in await node.event.search("order.placed", limit=100)]
+            seen += [event.key for event in await node.events.search("order.placed", limit=100)]
             assert (await node.call(AGAIN, number))[1] == number
         assert len(seen) == sum(range(13))
         observer = next(n for n in cluster.nodes if n.statistics().role == "observer")
@@ -75,7 +75,7 @@ def test_an_observer_replaces_a_lost_voter_and_keeps_its_locks() -> None:
         for number in observers:
             cluster.start_soon(partial(hold, number))
         await cluster.wait_until(lambda: len(held) == len(observers), 5.0)
-        await cluster[observers[0]].event.topic("order.placed", int).publish(1)
+        await cluster[observers[0]].events.topic("order.placed", int).publish(1)
 
         cluster.crash(cluster.leader())
         await settled(cluster, 2)
@@ -85,7 +85,7 @@ def test_an_observer_replaces_a_lost_voter_and_keeps_its_locks() -> None:
         for lease in held.values():
             lease.check()
         await cluster[taken].config.set("limits", 1)
-        assert len(await cluster[taken].event.search("order.placed")) == 1
+        assert len(await cluster[taken].events.search("order.placed")) == 1
 
     run_cluster(scenario, 7, seed=52, settings=SETTINGS)
 
@@ -99,7 +99,7 @@ def test_nodes_resume_the_right_role_after_a_restart() -> None:
         ids = {node.id for node in cluster.nodes}
         observer = next(n for n in range(6) if cluster[n].statistics().role == "observer")
         voter = next(n for n in range(6) if cluster[n].statistics().role == "follower")
-        await cluster[voter].event.topic("order.placed", int).publish(1)
+        await cluster[voter].events.topic("order.placed", int).publish(1)
         cluster.crash(voter)
         await cluster.stop(observer)
         cluster.restart(observer)
@@ -159,7 +159,7 @@ def test_a_subscription_continues_when_its_node_becomes_an_observer() -> None:
         received: list[str] = []
 
         async def read(number: int) -> None:
-            async with cluster[number].event.topic("order.placed", int).subscribe() as events:
+            async with cluster[number].events.topic("order.placed", int).subscribe() as events:
                 await anext(events)
                 received.append(cluster[number].name)
 
@@ -168,7 +168,7 @@ def test_a_subscription_continues_when_its_node_becomes_an_observer() -> None:
         for number in range(5):
             cluster.start_soon(partial(read, number))
         await settled(cluster, 1)
-        await cluster[0].event.topic("order.placed", int).publish(1)
+        await cluster[0].events.topic("order.placed", int).publish(1)
         await cluster.wait_until(lambda: len(received) == 5, 2.0, "an event on all nodes")
 
     run_cluster(scenario, 5, seed=54, settings=SETTINGS)
@@ -244,7 +244,7 @@ def test_permanent_observers_never_vote_and_outlast_a_restart_of_the_only_voter(
         await cluster.wait_until(lambda: roles(cluster) == {"leader": 1, "observer": 3}, 30.0)
         await cluster.ready()
         await cluster[0].kv.bucket("carts", int).put("ann", 1)
-        topic = cluster[1].event.topic("order.placed", int)
+        topic = cluster[1].events.topic("order.placed", int)
         await topic.publish(1)
 
         async with cluster[2].sync.lock("ledger") as lease:

@@ -74,7 +74,7 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
     async def scenario(cluster: Cluster) -> None:
         node = cluster[await start_cluster(cluster, role, voters=voters)]
         stock = node.kv.bucket("stock", int, durable=True)
-        placed = node.event.topic("placed", str)
+        placed = node.events.topic("placed", str)
         seen: dict[str, list[Any]] = {"config": [], "key": [], "events": [], "lock": []}
 
         followers = CancelScopes()
@@ -117,7 +117,7 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
 
         cluster.partition([voters], range(voters))
         await roll_back(cluster, volumes)
-        await cluster[0].event.topic("placed", str).publish("current")
+        await cluster[0].events.topic("placed", str).publish("current")
         for count in range(100 if new_log == "longer" else 0):
             await cluster[0].config.set("other", count)
         cluster.heal()
@@ -149,7 +149,7 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
             cluster.crash(voters)
             cluster.restart(voters)
             await cluster.ready()
-            events = [each.value for each in await cluster[voters].event.search("placed")]
+            events = [each.value for each in await cluster[voters].events.search("placed")]
             assert (cluster[voters].id, cluster[voters].config.get("price")) == (node.id, 10)
             assert (events, notices(cluster)) == (["current"], [voters])
 

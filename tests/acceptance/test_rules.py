@@ -11,11 +11,11 @@ import pytest
 import trio
 
 import microos
+from microos._endpoints.stream import Stream
 from microos._node.node import Node
 from microos._security.access import Actor, actor, on_behalf_of
 from microos.errors import UnauthorizedError
 from microos.service._service import Service
-from microos.service._stream import Stream
 from microos.settings import AuthSettings, Settings
 from tests.access import as_operator
 from tests.sim.scenario import Cluster, run_cluster
@@ -55,7 +55,7 @@ def test_running_watches_and_subscriptions_end_when_a_rule_denies_them() -> None
                 await anext(states)
             running += [
                 await stack.enter_async_context(billing.subscribe("order.placed")),
-                await stack.enter_async_context(billing.event.topic("order.paid").subscribe()),
+                await stack.enter_async_context(billing.events.topic("order.paid").subscribe()),
             ]
             ended: list[float] = []
 
@@ -87,7 +87,7 @@ def test_subscribers_ignore_messages_that_their_sender_may_not_publish() -> None
         async with orders.subscribe("order.*") as messages:
             await cluster.sleep(1.0)
             await rejected(billing.publish("order.placed", "forged"))
-            await rejected(billing.event.topic("order.placed").publish("forged"))
+            await rejected(billing.events.topic("order.placed").publish("forged"))
             await rejected(carts.put("ann", 1, publish={"order.placed": "forged"}))
 
             billing._kernel.access.guards_data = False  # This node skips the check.
@@ -113,7 +113,7 @@ def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        topic = node.event.topic("order.placed")
+        topic = node.events.topic("order.placed")
         await node.auth.accounts.create("admin", scopes=["microos:admin"])
         await topic.publish(1)
         await cluster.wait_until(lambda: handled == [1], 10.0)
@@ -279,8 +279,8 @@ def test_retention_cannot_delete_the_events_of_a_denied_topic() -> None:
         await orders.auth.policy.set_mode("enforce")
 
         with on_behalf_of(Actor(ann)):
-            await orders.event.retention(quotas={"order.placed": 10**6})
-            await rejected(orders.event.retention(quotas={"salary.paid": 1}))
-            await rejected(orders.event.retention(seconds=1))
+            await orders.events.retention(quotas={"order.placed": 10**6})
+            await rejected(orders.events.retention(quotas={"salary.paid": 1}))
+            await rejected(orders.events.retention(seconds=1))
 
     run(scenario, 21)

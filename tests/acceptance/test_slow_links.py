@@ -229,7 +229,7 @@ def test_bulk_transfers_leave_room_for_heartbeats_and_leases() -> None:
         cluster.crash(slow)
         bucket = cluster[0].kv.bucket("photos", bytes)
         for number in range(40):
-            await cluster[0].event.topic("photo.taken", bytes).publish(bytes(90_000))
+            await cluster[0].events.topic("photo.taken", bytes).publish(bytes(90_000))
             await bucket.put_many({f"{number}/{part}": bytes(10_000) for part in range(6)})
         cluster.start_soon(partial(keep_writing, cluster, RATE // 4))
         cluster.throttle(slow, RATE)
@@ -257,7 +257,7 @@ def test_a_stopping_node_hands_over_chunks_that_outlast_its_stall_timeout() -> N
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for _ in range(40):
-            await cluster[0].event.topic("photo.taken", bytes).publish(bytes(100_000))
+            await cluster[0].events.topic("photo.taken", bytes).publish(bytes(100_000))
         cluster.throttle(1, RATE)
         cluster.start(1)
         await cluster.wait_until(lambda: is_ready(cluster, 1), 30.0)

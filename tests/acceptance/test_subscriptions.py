@@ -93,7 +93,7 @@ def test_a_message_published_right_after_entering_arrives(kind: str) -> None:
         # Start with the clients, which have neither published nor subscribed before.
         await check_delivery(cluster, cluster[2], cluster[3])
         async with cluster[2].subscribe("order.*", group="pool") as orders:
-            await cluster[4].event.topic("order.placed").publish(7)
+            await cluster[4].events.topic("order.placed").publish(7)
             assert (await anext(orders)).value == 7
         for subscriber, publisher in permutations(cluster.nodes, 2):
             await check_delivery(cluster, subscriber, publisher)
@@ -349,7 +349,7 @@ def test_a_process_that_publishes_and_exits_reaches_the_subscribers(kind: str) -
         async with subscriber.subscribe("order.placed") as messages:
             script = await ready_client(cluster, 2)
             if kind == "events":
-                await script.event.topic("order.placed").publish_many([1, 2, 3])
+                await script.events.topic("order.placed").publish_many([1, 2, 3])
             else:
                 for number in (1, 2, 3):
                     await script.publish("order.placed", number)
@@ -369,7 +369,7 @@ def test_a_frozen_subscriber_delays_the_first_event_by_no_more_than_its_timeout(
         async with subscriber.subscribe("order.placed"):
             cluster.pause(1, 3.0)
             started = cluster.now
-            await script.event.topic("order.placed").publish_many([1, 2, 3], timeout=0.2)
+            await script.events.topic("order.placed").publish_many([1, 2, 3], timeout=0.2)
             assert cluster.now - started < 0.3
             await cluster.sleep(3.0)
 
@@ -476,8 +476,8 @@ def test_watches_see_a_change_that_another_node_makes_right_after_entering() -> 
                 await other.config.set(name, 5)
                 while (await anext(versions)).value != 5:
                     pass
-            async with node.event.topic(name).subscribe() as events:
-                await other.event.topic(name).publish(7)
+            async with node.events.topic(name).subscribe() as events:
+                await other.events.topic(name).publish(7)
                 assert (await anext(events)).value == 7
             async with node.discovery.subscribe(name) as changes:
                 other.discovery.announce(name, port=80)

@@ -102,7 +102,7 @@ def test_a_leader_that_crashes_right_after_publishing_causes_no_duplicates() -> 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         leader = cluster.leader()
-        events, other = cluster[leader].event, cluster[(leader + 1) % 3]
+        events, other = cluster[leader].events, cluster[(leader + 1) % 3]
         append, has_published = events._append, trio.Event()
 
         async def append_and_hang(*arguments: Any, **options: Any) -> Any:
@@ -113,7 +113,7 @@ def test_a_leader_that_crashes_right_after_publishing_causes_no_duplicates() -> 
         events._append = append_and_hang
         due = other._kernel.runtime.clock.wall() + 1.0
         handle = await other.tasks.enqueue(send, 1, at=due)
-        await other.event.topic("reminder").publish("call Ann", at=due)
+        await other.events.topic("reminder").publish("call Ann", at=due)
         await has_published.wait()
         cluster.crash(leader)
         await cluster.sleep(10.0)
@@ -121,9 +121,9 @@ def test_a_leader_that_crashes_right_after_publishing_causes_no_duplicates() -> 
 
         assert await handle.result(timeout=30.0) == 2
         await cluster.sleep(5.0)
-        assert len(await other.event.search(GROUP)) == 2
+        assert len(await other.events.search(GROUP)) == 2
         assert runs == [1]
-        assert [event.value for event in await other.event.search()] == ["call Ann"]
+        assert [event.value for event in await other.events.search()] == ["call Ann"]
 
     run_cluster(scenario, 4, first=3, services=on_machine(3, [mailer(runs)]))
 
@@ -134,13 +134,13 @@ def test_tasks_outlive_their_events_and_results_expire() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        await node.event.retention(seconds=2)
+        await node.events.retention(seconds=2)
         now, cancelled = [await node.tasks.enqueue(send, n, id=f"t{n}") for n in (1, 2)]
         late = await node.tasks.enqueue(send, 3, delay=40.0)
         for _ in range(8):
             await cluster.sleep(1.0)
-            await node.event.topic("noise").publish(0)
-        assert await node.event.search(GROUP) == []
+            await node.events.topic("noise").publish(0)
+        assert await node.events.search(GROUP) == []
         assert "unknown task 'mailer.send'" in (await now.status()).error
         await cluster.sleep(15.0)
         assert sum(is_logged(note.what, "task.task_unknown") for note in cluster.notes) == 1
@@ -178,17 +178,17 @@ def test_a_task_whose_signature_changed_is_kept_until_it_is_retried() -> None:
             with pytest.raises(RejectedError, match=r"language.*different signature"):
                 await handle.result()
         await cluster.sleep(10.0)
-        letters = {each.key: each for each in await node.event.dead_letters(GROUP)}
+        letters = {each.key: each for each in await node.events.dead_letters(GROUP)}
         assert letters["t1"].value["p"] == [1]
 
         await cluster.stop(1)
         deployed[0] = mailer(runs)
         cluster.start(1, client=True)
-        assert await node.event.retry_one(GROUP, letters["t1"].id)
+        assert await node.events.retry_one(GROUP, letters["t1"].id)
         await cluster.wait_until(lambda: runs == [1], within=20.0)
         assert await handles[1].retry()
         assert [await handle.result() for handle in handles] == [2, 4]
-        assert await node.event.retry_one(GROUP, letters["t2"].id)
+        assert await node.events.retry_one(GROUP, letters["t2"].id)
         await cluster.sleep(1.0)
         assert runs == [1, 2]
 
@@ -221,9 +221,9 @@ def test_attempts_timeouts_concurrency_and_the_tools_for_failing_events() -> Non
                 for kind in ("skipped", "cancelled", "flaky", "slow")
             ]
         await cluster.sleep(0.6)
-        failing = {each.key: each for each in await node.event.failing(GROUP)}
+        failing = {each.key: each for each in await node.events.failing(GROUP)}
         assert (await skipped.status()).state == "retrying"
-        assert await node.event.skip(GROUP, failing["skipped"].id)
+        assert await node.events.skip(GROUP, failing["skipped"].id)
         assert await cancelled.cancel() and not await slow.cancel()
 
         assert await flaky.result() == span._trace.id.hex()
@@ -266,15 +266,15 @@ def test_a_topic_at_its_quota_holds_back_only_its_own_delayed_events() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        await node.event.retention(quotas={"full": 1})
+        await node.events.retention(quotas={"full": 1})
         due = node._kernel.runtime.clock.wall() + 1.0
-        await node.event.topic("full").publish("late", at=due)
+        await node.events.topic("full").publish("late", at=due)
         handle = await node.tasks.enqueue(send, 1, at=due)
 
         assert await handle.result(timeout=3.0) == 2
-        await node.event.retention(quotas={"full": 0})
+        await node.events.retention(quotas={"full": 0})
         await cluster.sleep(6.0)
-        assert [event.value for event in await node.event.search("full")] == ["late"]
+        assert [event.value for event in await node.events.search("full")] == ["late"]
 
     run_cluster(scenario, 1, services=lambda _: [mailer([])])
 
@@ -319,7 +319,7 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
         assert 0 <= member._kernel.runtime.clock.wall() - due < 0.1
         assert [len(machine) for machine in machines] == [1, 0, 0]
 
-        spans = (await member.trace.read(span._trace.id.hex())).spans
+        spans = (await member.traces.read(span._trace.id.hex())).spans
         enqueued, run = (each for each in spans if each.fields.get("task") == handle.id)
         assert (enqueued.name, enqueued.node) == ("mailer.send", producer.name)
         assert (run.name, run.node, run.parent) == ("mailer.send", worker.name, enqueued.id)
@@ -413,7 +413,7 @@ def test_a_long_task_does_not_stall_a_partition_that_is_moving_to_a_new_worker()
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        tasks, groups = cluster[0].tasks, cluster[0].event._consumer_groups.machine.groups
+        tasks, groups = cluster[0].tasks, cluster[0].events._consumer_groups.machine.groups
         for _ in range(20):
             await tasks.enqueue(wait, 20.0)
         await cluster.sleep(1.0)
@@ -439,11 +439,11 @@ def test_attempts_are_limited_even_if_the_event_expires_between_them() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.retention(seconds=10)
+        await cluster[0].events.retention(seconds=10)
         handle = await cluster[0].tasks.enqueue(send, 1)
         for _ in range(20):
             await cluster.sleep(4.0)
-            await cluster[0].event.topic("noise").publish(0)
+            await cluster[0].events.topic("noise").publish(0)
 
         status = await handle.status()
         assert (status.state, status.attempts, len(runs)) == ("failed", 7, 7)
@@ -471,9 +471,9 @@ def test_a_stale_dead_letter_does_not_repeat_a_task_that_has_succeeded() -> None
         assert await handle.retry() and await handle.result() == 1
         await cluster.sleep(4.0)
 
-        assert await node.event.retry(GROUP) == 1
+        assert await node.events.retry(GROUP) == 1
         await cluster.sleep(1.0)
-        (letter,) = await node.event.dead_letters(GROUP)
+        (letter,) = await node.events.dead_letters(GROUP)
         assert "has expired" in letter.error
         assert runs == [1, 1]
 
@@ -485,11 +485,11 @@ def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually()
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        await node.event.retention(seconds=2, quotas={"reminder": 2500})
-        await node.event.topic("reminder").publish_many([bytes(1000)] * 3, delay=1.0)
+        await node.events.retention(seconds=2, quotas={"reminder": 2500})
+        await node.events.topic("reminder").publish_many([bytes(1000)] * 3, delay=1.0)
         for _ in range(10):
             await cluster.sleep(1.0)
-            await node.event.topic("noise").publish(0)
+            await node.events.topic("noise").publish(0)
 
         assert len(node.tasks._store.machine) == 0
 
@@ -503,7 +503,7 @@ def test_a_full_deduplication_window_does_not_hold_back_tasks(
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.topic("reminder").publish(1, at=1.0)
+        await cluster[0].events.topic("reminder").publish(1, at=1.0)
         assert await (await cluster[0].tasks.enqueue(send, 1)).result(timeout=2.0) == 2
 
     run_cluster(scenario, 1, services=lambda _: [mailer([])])
@@ -557,7 +557,7 @@ def test_skipping_a_tasks_event_requires_the_right_to_cancel_the_task() -> None:
         await node.auth.policy.allow("task.write/*", scope="microos:admin")
         await node.auth.policy.set_mode("enforce")
         await cluster.sleep(3.0)
-        (failing,) = await node.event.failing(GROUP)
+        (failing,) = await node.events.failing(GROUP)
 
         caller = AdminCaller(node, node._kernel.runtime.clock, node._kernel.access, 5.0, token)
         with pytest.raises(UnauthorizedError, match=r"task\.write/mailer\.send"):

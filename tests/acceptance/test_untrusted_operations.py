@@ -64,7 +64,7 @@ def test_neither_a_starting_client_nor_a_listing_causes_denials_and_doctor_sees_
         await join_client(cluster, 1, "orders", auth=await enforce(cluster))
         await cluster[1].wait_ready(5.0)
         await cluster.sleep(2.0)
-        assert await cluster[0].event.groups() == []
+        assert await cluster[0].events.groups() == []
         assert [node._kernel.runtime.counters["access.denied"] for node in cluster.nodes] == [0, 0]
         kernel = cluster[0]._kernel
         caller = AdminCaller(cluster[0], kernel.runtime.clock, kernel.access, 5.0, "")
@@ -73,7 +73,7 @@ def test_neither_a_starting_client_nor_a_listing_causes_denials_and_doctor_sees_
 
         with on_behalf_of(Actor(cluster[1]._kernel.access.own)):
             await cluster.stop(1)
-            await cluster[0].event.topic("placed", int).publish(1)
+            await cluster[0].events.topic("placed", int).publish(1)
         assert "consumer group orders has no consumers" in await problems(cluster)
 
     run(scenario)

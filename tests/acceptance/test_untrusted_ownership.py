@@ -206,7 +206,7 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         squatter = cluster[1]
 
         async def groups() -> list[str]:
-            return [each.name for each in await member.event.groups()]
+            return [each.name for each in await member.events.groups()]
 
         async def submit(machine: Any, command: object) -> Any:
             return await squatter._kernel.log.execute(machine, command, timeout=5.0)
@@ -214,16 +214,16 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         def join(group: str) -> JoinGroup:
             return JoinGroup(group, 9, 0, squatter.name, ("**",), 0, "squatter", squatter.id)
 
-        await member.event.topic("order.placed").publish(1)
+        await member.events.topic("order.placed").publish(1)
         await cluster.wait_until(lambda: handled == [("squatter", 1)], 5.0)
 
         # The service that a group is named after takes it back, and starts from the beginning.
         for number in (2, 3):
             await join_client(cluster, number, "billing")
-        await member.event.topic("order.placed").publish(2)
+        await member.events.topic("order.placed").publish(2)
         await cluster.sleep(5.0)
         assert sorted(handled) == [("billing", 1), ("billing", 2), ("squatter", 1)]
-        assert [each.core for each in squatter.event._consumer_groups.consumers] == [None]
+        assert [each.core for each in squatter.events._consumer_groups.consumers] == [None]
 
         monkeypatch.setattr(limits, "CLIENT_GROUPS_MAX", 1)
         monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", 1)
@@ -238,7 +238,7 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         # The replacement of revoked machines resumes where they stopped.
         for number in (1, 2, 3):
             await member.auth.cluster.revoke_member(registered_id(cluster[number].id))
-        await member.event.topic("order.placed").publish(3)
+        await member.events.topic("order.placed").publish(3)
         handled.clear()
         await join_client(cluster, 4, "billing")
         await cluster.sleep(5.0)

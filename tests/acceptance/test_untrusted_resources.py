@@ -100,7 +100,7 @@ async def grant(member: Node, client: Node, *scopes: str) -> None:
 
 def state_of(client: Node) -> bytes:
     """Return the config, locks and consumer groups that a client holds."""
-    machines = client.config._machine, client.sync._machine, client.event._consumer_groups.machine
+    machines = client.config._machine, client.sync._machine, client.events._consumer_groups.machine
     plaintexts = client.config._machine.plaintexts.values()
     return b"".join([*(machine.snapshot() for machine in machines), *plaintexts])
 
@@ -268,25 +268,25 @@ def test_a_client_resolves_only_the_failures_that_it_may_read() -> None:
 
     async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
         member = cluster[0]
-        await member.event.topic("order.paid").publish_many(["poison", "next"], keys=["a", "a"])
+        await member.events.topic("order.paid").publish_many(["poison", "next"], keys=["a", "a"])
         await cluster.sleep(5.0)
-        (failing,) = await orders.event.failing("shipping")
+        (failing,) = await orders.events.failing("shipping")
         assert (failing.value, "unlucky" in failing.error) == ("poison", True)
-        await denied(orders.event.skip("shipping", failing.id))
+        await denied(orders.events.skip("shipping", failing.id))
         await grant(member, intruder, "microos:event:write")
-        assert await intruder.event.failing("shipping") == []
-        await denied(intruder.event.skip("shipping", failing.id))
+        assert await intruder.events.failing("shipping") == []
+        await denied(intruder.events.skip("shipping", failing.id))
 
         await member.auth.policy.allow("event.read/order.paid*", scope="", priority=3)
         await cluster.sleep(1.0)
-        assert await intruder.event.skip("shipping", failing.id, dead_letter=True)
+        assert await intruder.events.skip("shipping", failing.id, dead_letter=True)
         await cluster.wait_until(lambda: handled == ["next"], 2.0)
         await cluster.sleep(1.0)
-        (letter,) = await intruder.event.dead_letters("shipping")
+        (letter,) = await intruder.events.dead_letters("shipping")
         assert (letter.error, letter.trace) == (failing.error, failing.trace)
-        await denied(intruder.event.retry_one("shipping", letter.id))
-        assert await intruder.event.skip("shipping", letter.id)
-        assert await intruder.event.discard("shipping") == 0
+        await denied(intruder.events.retry_one("shipping", letter.id))
+        assert await intruder.events.skip("shipping", letter.id)
+        assert await intruder.events.discard("shipping") == 0
         await cluster.sleep(1.0)
         account = intruder._kernel.access.own
         assert account is not None
@@ -310,23 +310,23 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
 
     async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
         member = cluster[0]
-        await member.event.topic("payroll.run").publish(1, key="ann")
-        await orders.event.topic("order.placed").publish_many([1, 2])
-        async with orders.event.topic("**").subscribe(since=0) as events:
+        await member.events.topic("payroll.run").publish(1, key="ann")
+        await orders.events.topic("order.placed").publish_many([1, 2])
+        async with orders.events.topic("**").subscribe(since=0) as events:
             assert [(await anext(events)).value for _ in range(2)] == [1, 2]
             member = await fail_over(cluster, orders)
-            await member.event.topic("order.paid").publish_many([12, 13])
+            await member.events.topic("order.paid").publish_many([12, 13])
             assert (await anext(events)).topic == "order.paid"
         await cluster.sleep(5.0)
         assert sorted(handled) == [12, 13]
-        assert [(g.name, g.lag) for g in await orders.event.groups()] == [("shipping", 0)]
-        assert await intruder.event.groups() == []
-        assert await intruder.event.search() == await orders.event.chain("ann") == []
+        assert [(g.name, g.lag) for g in await orders.events.groups()] == [("shipping", 0)]
+        assert await intruder.events.groups() == []
+        assert await intruder.events.search() == await orders.events.chain("ann") == []
         assert b"shipping" not in state_of(intruder)
 
         # The consumer may not write to the topic, so a member has copied the event.
-        store = orders.event._store
-        (letter,) = await orders.event.search("order.paid.dlq")
+        store = orders.events._store
+        (letter,) = await orders.events.search("order.paid.dlq")
         assert (letter.value, letter.origin) == (13, member.name)
         (paid, _) = (await store.search(EventFilter(("order.paid",)), limit=2)).events
 
@@ -342,19 +342,19 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
         await policy.allow("event.*/*.dlq", scope="", priority=3)
         await cluster.sleep(1.0)
         await denied(
-            intruder.event.search("order.placed"),
-            intruder.event.search("order.paid.dlq"),
-            intruder.event.search("microos.**"),
+            intruder.events.search("order.placed"),
+            intruder.events.search("order.paid.dlq"),
+            intruder.events.search("microos.**"),
             join("spies", "order.paid"),
             publish(intruder, "order.placed", "intruder"),
             publish(orders, "order.paid.dlq"),
             publish(orders, "order.placed", "payments"),
             publish(orders, "microos.member.died"),
-            orders.event.retry("order.paid"),
-            orders.event.retention(seconds=1),
+            orders.events.retry("order.paid"),
+            orders.events.retention(seconds=1),
             orders._kernel.log.execute(EventMachine, PausePublishing(True), timeout=5.0),
         )
-        assert await intruder.event.search("**.dlq") == []
+        assert await intruder.events.search("**.dlq") == []
 
         await policy.allow("event.*/order.paid", scope="", priority=3)
         await cluster.sleep(1.0)
@@ -362,25 +362,25 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
             join("shipping", "order.paid"),
             join("shipping", "order.paid", "orders"),
             intruder._kernel.log.execute(GroupMachine, DeleteGroup("shipping"), timeout=5.0),
-            intruder.event._publish_dead_letter("shipping", DeadLetter(paid, 1, "forged")),
+            intruder.events._publish_dead_letter("shipping", DeadLetter(paid, 1, "forged")),
         )
-        assert await orders.event.retry("order.paid") == 1
+        assert await orders.events.retry("order.paid") == 1
         await cluster.wait_until(lambda: handled.count(13) == 2, 5.0)
 
         await grant(member, intruder, "microos:node:read")
-        topics = {event.topic for event in await intruder.event.search("microos.**", limit=100)}
+        topics = {event.topic for event in await intruder.events.search("microos.**", limit=100)}
         assert "microos.member.joined" in topics
-        await denied(intruder.event.search("microos.config.changed"))
+        await denied(intruder.events.search("microos.config.changed"))
         with on_behalf_of(Actor(Identity("ann", frozenset({"microos:event:read"})))):
-            await denied(member.event.search("microos.member.joined"))
+            await denied(member.events.search("microos.member.joined"))
 
         # A consumer that loses access leaves its group, and later resumes without missing events.
         await cluster.sleep(1.0)
         rule = await policy.deny("event.read/order.paid", scope="", source="orders", priority=4)
         await cluster.sleep(1.0)
-        await member.event.topic("order.paid").publish(14)
+        await member.events.topic("order.paid").publish(14)
         await cluster.sleep(3.0)
-        assert [(g.consumers, g.lag) for g in await member.event.groups()] == [((), 1)]
+        assert [(g.consumers, g.lag) for g in await member.events.groups()] == [((), 1)]
         await policy.remove_rule(rule.number)
         await cluster.wait_until(lambda: 14 in handled, 5.0)
 
@@ -427,8 +427,8 @@ def test_messages_reach_and_leave_clients_only_where_the_rules_allow() -> None:
         await member.auth.policy.allow("event.read/news", scope="granted", priority=3)
         async with intruder.subscribe("news", "order.*") as news:
             await cluster.sleep(3.0)
-            await orders.event.topic("order.placed").publish(1)
-            await orders.event.topic("news").publish(2)
+            await orders.events.topic("order.placed").publish(1)
+            await orders.events.topic("news").publish(2)
             assert (await anext(news)).value == 2
 
     run(scenario, ["event.*/order.*", "event.write/news"], *services)
@@ -446,7 +446,7 @@ def test_a_client_with_an_account_misses_nothing_while_it_obtains_its_token() ->
         await form_cluster(cluster, 1)
         member = cluster[0]
         await member.config.set("shop.password", "swordfish", secret=True)
-        await member.event.topic("order.paid").publish(1)
+        await member.events.topic("order.paid").publish(1)
         await member.auth.accounts.create("admin", scopes=["microos:admin"])
         secret = await member.auth.accounts.create("orders", scopes=["shop"])
         await member.auth.policy.allow("*/*", scope="shop")

@@ -91,12 +91,12 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
                 raise KeyError
             ids.append(span._trace.id.hex())
         await cluster.sleep(4.0)
-        theirs, own = [await member.trace._bucket.get(id) or [] for id in ids]
+        theirs, own = [await member.traces._bucket.get(id) or [] for id in ids]
         assert [(each.node, each.service) for each in own] == [(web.name, "web")]
-        found = await reader.trace.search(text="KeyError", failed=True)
+        found = await reader.traces.search(text="KeyError", failed=True)
         assert {each.id for each in found.traces} == {*ids}
         with pytest.raises(UnauthorizedError):
-            await web.trace.search(text="KeyError")
+            await web.traces.search(text="KeyError")
 
         forged = [
             replace(theirs[0], id=f"{number:016x}", service="payments", time=0.0)
@@ -108,10 +108,10 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
         )
         await cluster.sleep(4.0)
 
-        stored = await member.trace._bucket.get(ids[0]) or []
+        stored = await member.traces._bucket.get(ids[0]) or []
         assert [each for each in stored if each.node != web.name] == theirs
         assert {each.service for each in stored} == {""}
-        assert theirs[0] in (await reader.trace.read(ids[0])).spans
+        assert theirs[0] in (await reader.traces.read(ids[0])).spans
 
         orders = Counter("orders", "Orders.", registry=member._kernel.telemetry.metrics)
         orders.inc(7)

@@ -69,7 +69,7 @@ async def test_application_code_runs_in_its_front_end(app: App) -> None:
     node = await app.open(middleware=[middleware])
     await app.gather(lambda: node.call(unary))
     assert [item async for item in node.call(stream, items())] == [0]
-    await node.event.topic("ping", int).publish(1)
+    await node.events.topic("ping", int).publish(1)
     await node.kv.bucket("counts", int).update("a", lambda _: record("update"), initial=0)
     await app.eventually(lambda: len(seen) == 10)
 

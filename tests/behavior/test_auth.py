@@ -216,13 +216,13 @@ async def test_wildcards_select_only_the_topics_that_a_service_may_read(app: App
 
     async with (
         billing.subscribe("order.*", "ping") as messages,
-        billing.event.topic("order.*").subscribe() as events,
+        billing.events.topic("order.*").subscribe() as events,
     ):
         await app.eventually(lambda: orders.publish("ping", 0))
         assert (await anext(messages)).topic == "ping"
         for topic in ("order.secret", "order.placed"):
-            await orders.event.topic(topic).publish(1, key="o-1")
+            await orders.events.topic(topic).publish(1, key="o-1")
         assert (await anext(messages)).topic == (await anext(events)).topic == "order.placed"
-    assert [event.topic for event in await billing.event.search()] == ["order.placed"]
-    assert [event.topic for event in await billing.event.chain("o-1")] == ["order.placed"]
-    assert await is_forbidden(billing.event.search, "order.secret")
+    assert [event.topic for event in await billing.events.search()] == ["order.placed"]
+    assert [event.topic for event in await billing.events.chain("o-1")] == ["order.placed"]
+    assert await is_forbidden(billing.events.search, "order.secret")

@@ -90,7 +90,7 @@ async def test_idle_event_readers_leave_the_store_config_and_locks_unaffected(ap
     if app.front_end == "threads":
         pytest.skip("each waiting reader would need a thread")
     node = await app.open()
-    topic = node.event.topic("order.placed", int)
+    topic = node.events.topic("order.placed", int)
     count = RPC_CALLS_MAX + 100
     idle: list[None] = []
 

@@ -61,7 +61,7 @@ async def test_handlers_start_with_an_empty_context_wherever_they_run(app: App) 
         assert await here.call(threaded, node=node.name) == "none"
         assert [each async for each in here.call(streamed, node=node.name)] == ["none"]
         await here.publish("sold", 1)
-        await here.event.topic("stored").publish(1, key="one partition")
+        await here.events.topic("stored").publish(1, key="one partition")
     await app.eventually(lambda: seen["leader"] and all(len(seen[k]) > 2 for k in [*seen][:3]))
     tenant.reset(token)
 

@@ -55,7 +55,7 @@ async def test_a_write_publishes_its_events_through_the_outbox(app: App) -> None
     await node.db.serve("shop", "sqlite://")
     orders = node.db.table("orders", Order, database="shop")
 
-    async with node.event.topic("order.placed", Order).subscribe() as events:
+    async with node.events.topic("order.placed", Order).subscribe() as events:
         await orders.create("o-1", order, publish={"order.placed": order})
         event = await anext(events)
 
@@ -103,7 +103,7 @@ async def test_an_event_is_committed_in_the_applications_own_session(
     table.create(engine)
     node = await app.open(microos.Service("orders"))
     outbox = await node.db.outbox(engine, table)
-    placed, order = node.event.topic("order.placed", Order), Order(customer="ann", total=12)
+    placed, order = node.events.topic("order.placed", Order), Order(customer="ann", total=12)
 
     async with placed.subscribe() as events:
         with microos.trace.span("checkout"), Session(engine) as session:

@@ -73,19 +73,19 @@ async def test_a_misused_subscription_fails_without_affecting_others(app: App) -
 
 async def test_events_are_stored_once_searched_and_replayed(app: App) -> None:
     publisher, node = await app.open(), await app.open()
-    topic = publisher.event.topic("order.placed", Order)
+    topic = publisher.events.topic("order.placed", Order)
 
     assert await topic.publish(Order(id=0), key="ann", id="a", metadata={"shop": "paris"}) == "a"
     assert await topic.publish(Order(id=9), key="ann", id="a") == "a"
     await topic.publish_many([Order(id=1), Order(id=2)], keys=["bob", "ann"])
 
-    async with node.event.topic("order.*", Order).subscribe(since=0) as reader:
+    async with node.events.topic("order.*", Order).subscribe(since=0) as reader:
         events = [await anext(reader) for _ in range(3)]
     assert [event.value for event in events] == [Order(id=id) for id in range(3)]
     assert (events[0].origin, events[0].metadata["shop"]) == (publisher.name, "paris")
-    newest = await node.event.search("order.*", reverse=True, limit=2)
+    newest = await node.events.search("order.*", reverse=True, limit=2)
     assert [event.value for event in newest] == [{"id": 2}, {"id": 1}]
-    assert [event.id for event in await node.event.chain("ann")] == ["a", events[2].id]
+    assert [event.id for event in await node.events.chain("ann")] == ["a", events[2].id]
     for metadata in ("eu", 5, {"shop": 5}):
         with pytest.raises(TypeError, match=r"metadata .*must be a"):
             await topic.publish(Order(id=3), metadata=cast(Any, metadata))
@@ -103,7 +103,7 @@ async def test_a_durable_subscriber_resumes_after_a_restart(app: App) -> None:
         handled.append(order.id)
 
     node = await app.open()
-    topic = node.event.topic("order.placed", Order)
+    topic = node.events.topic("order.placed", Order)
     async with app.running(mails):
         await topic.publish(Order(id=0), key="ann")
         await app.eventually(lambda: handled)
@@ -112,7 +112,7 @@ async def test_a_durable_subscriber_resumes_after_a_restart(app: App) -> None:
     await app.eventually(lambda: 2 in handled)
 
     assert list(dict.fromkeys(handled)) == [0, 1, 2]  # Delivery is at least once.
-    assert [group.name for group in await node.event.groups()] == ["mail"]
+    assert [group.name for group in await node.events.groups()] == ["mail"]
 
 
 async def test_a_failing_event_can_be_set_aside_and_retried_later(app: App) -> None:
@@ -126,18 +126,18 @@ async def test_a_failing_event_can_be_set_aside_and_retried_later(app: App) -> N
         handled.append(order.id)
 
     node = await app.open(mails)
-    topic = node.event.topic("order.placed", Order)
+    topic = node.events.topic("order.placed", Order)
     await topic.publish_many([Order(id=0), Order(id=1)], keys=["ann"] * 2)
-    await app.eventually(node.event.groups)
-    await app.eventually(lambda: node.event.failing("mail"))
-    (failing,) = await node.event.failing("mail")
-    assert await node.event.skip("mail", failing.id, dead_letter=True)
-    await app.eventually(lambda: node.event.dead_letters("mail"))
+    await app.eventually(node.events.groups)
+    await app.eventually(lambda: node.events.failing("mail"))
+    (failing,) = await node.events.failing("mail")
+    assert await node.events.skip("mail", failing.id, dead_letter=True)
+    await app.eventually(lambda: node.events.dead_letters("mail"))
     await app.eventually(lambda: handled)
-    (letter,) = await node.event.dead_letters("mail")
-    assert await node.event.retry_one("mail", letter.id)
+    (letter,) = await node.events.dead_letters("mail")
+    assert await node.events.retry_one("mail", letter.id)
     await app.eventually(lambda: 0 in handled)
-    assert await node.event.discard("mail") == 0
+    assert await node.events.discard("mail") == 0
 
     assert letter.value["id"] == 0
     assert "the address is invalid" in letter.error
@@ -156,7 +156,7 @@ async def test_a_new_group_starts_with_the_retained_events_unless_told_otherwise
     async def notify(number: int) -> None:
         only_new.append(number)
 
-    topic = (await app.open()).event.topic("order.placed", int)
+    topic = (await app.open()).events.topic("order.placed", int)
     await topic.publish(1, key="ann")
     await app.open(mails)
     await topic.publish(2, key="ann")
@@ -176,18 +176,18 @@ async def test_a_failed_event_becomes_a_dead_letter_and_can_be_retried(app: App)
             raise ValueError("the customer has no address")
 
     node = await app.open(mails)
-    await node.event.topic("order.placed", Order).publish(Order(id=7))
+    await node.events.topic("order.placed", Order).publish(Order(id=7))
 
-    (letter,) = await app.eventually(lambda: node.event.search("order.placed.dlq"))
+    (letter,) = await app.eventually(lambda: node.events.search("order.placed.dlq"))
     assert "the customer has no address" in letter.metadata["microos.reason"]
-    assert await node.event.retry("order.placed") == 1
+    assert await node.events.retry("order.placed") == 1
     await app.eventually(lambda: attempts == [Order(id=7)] * 2)
 
 
 async def test_reads_of_events_take_a_timeout(app: App) -> None:
     node = await app.open(client=True)  # A client has to ask a member, which takes some time.
-    await node.event.topic("order.placed", int).publish(1, key="ann")
+    await node.events.topic("order.placed", int).publish(1, key="ann")
 
-    assert len(await node.event.chain("ann", timeout=PATIENCE)) == 1
+    assert len(await node.events.chain("ann", timeout=PATIENCE)) == 1
     with pytest.raises(UnavailableError, match=r"event\.search timed out after 0 s"):
-        await node.event.search("order.*", timeout=0)
+        await node.events.search("order.*", timeout=0)

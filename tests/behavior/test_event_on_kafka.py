@@ -29,7 +29,7 @@ async def test_events_work_with_a_join_token(app: App, kafka: str) -> None:
         notified.append(order)
 
     member = await app.open(secret=None, bootstrap="tokens", client=False, event=event)
-    await member.event.topic("order.secret", Order).publish(Order(id=0))
+    await member.events.topic("order.secret", Order).publish(Order(id=0))
     await member.auth.accounts.create("admin", scopes=["microos:admin"])
     await member.auth.policy.allow("*/*", scope="")
     for action in ("read", "write"):
@@ -39,17 +39,17 @@ async def test_events_work_with_a_join_token(app: App, kafka: str) -> None:
     node = await app.open(mails, secret=None, join_token=token, event=event)
 
     with pytest.raises(UnauthorizedError):
-        await node.event.topic("order.secret", Order).publish(Order(id=1))
+        await node.events.topic("order.secret", Order).publish(Order(id=1))
     with pytest.raises(UnauthorizedError):
-        await node.event.search("order.secret")
-    async with node.event.topic("order.*", Order).subscribe() as reader:
-        id = await node.event.topic("order.placed", Order).publish(Order(id=7), key="ann")
+        await node.events.search("order.secret")
+    async with node.events.topic("order.*", Order).subscribe() as reader:
+        id = await node.events.topic("order.placed", Order).publish(Order(id=7), key="ann")
         published = await anext(reader)
-    await app.eventually(lambda: node.event.dead_letters("mail"))
-    assert await node.event.retry("order.placed") == 1
+    await app.eventually(lambda: node.events.dead_letters("mail"))
+    assert await node.events.retry("order.placed") == 1
     await app.eventually(lambda: len(attempts) == 2 and notified)
 
     assert [(each.id, each.value) for each in attempts] == [(id, Order(id=7))] * 2
     assert attempts[0].trace == published.trace != ""
-    assert {each.topic for each in await node.event.search("order.*")} == {"order.placed"}
+    assert {each.topic for each in await node.events.search("order.*")} == {"order.placed"}
     assert notified == [Order(id=7)]

@@ -23,7 +23,7 @@ async def sources(app: App) -> dict[str, Callable[[], Any]]:
 
     await app.open(shop)
     node = await app.open()
-    bucket, topic = node.kv.bucket("carts", int), node.event.topic("order.placed", int)
+    bucket, topic = node.kv.bucket("carts", int), node.events.topic("order.placed", int)
     await node.config.set("shop.limit", 1)
     await bucket.put_many({"ann": 1, "bob": 2})
     await topic.publish(1)

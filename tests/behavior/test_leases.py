@@ -155,13 +155,13 @@ def test_a_handler_that_an_exiting_application_cancels_uses_no_attempt() -> None
             task = await asyncio.wait_for(tasks.get(), PATIENCE)
             task.cancel()
             await asyncio.wait([task])
-            await node.event.topic("other", int).publish(0)  # The node has seen the task end.
+            await node.events.topic("other", int).publish(0)  # The node has seen the task end.
         async with aio.open(mailer, settings=settings):
             await asyncio.wait_for(tasks.get(), PATIENCE)
 
     with blocking.open(settings=SETTINGS) as hub:
         hub.wait_ready(PATIENCE)
-        hub.event.topic("mail", int).publish(1)
+        hub.events.topic("mail", int).publish(1)
         asyncio.run(main())
 
     assert attempts == [1, 1]

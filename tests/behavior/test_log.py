@@ -32,7 +32,7 @@ async def test_a_handler_log_line_is_found_by_text_and_by_trace(app: App) -> Non
 
     await node.call(place, id)
 
-    (trace,) = (await node.trace.search(text="shop.place", timeout=PATIENCE)).traces
+    (trace,) = (await node.traces.search(text="shop.place", timeout=PATIENCE)).traces
     assert await app.eventually(placed) == [(server.name, "orders", "order placed", "ann", id)]
     with pytest.raises(ValueError, match="unknown level 'verbose'"):
         await read(level="verbose")

@@ -69,7 +69,7 @@ async def test_every_reachable_attribute_is_documented(app: App) -> None:
 
     await app.open(shop)
     node = await app.open(middleware=[record])
-    bucket, topic = node.kv.bucket("carts", int), node.event.topic("order.placed", int)
+    bucket, topic = node.kv.bucket("carts", int), node.events.topic("order.placed", int)
     await node.call(price)
     await bucket.put("ann", 1)
     await topic.publish(1)
@@ -82,7 +82,7 @@ async def test_every_reachable_attribute_is_documented(app: App) -> None:
         *(node.call(tail), node.subscribe("order.*"), microos.remote("shop.price", returns=int)),
         *(bucket, bucket.scan(), bucket.watch("ann"), await bucket.read("ann")),
         node.kv.bucket("totals", durable=True),
-        *(topic, topic.subscribe(), await node.event.search("order.*")),
+        *(topic, topic.subscribe(), await node.events.search("order.*")),
         *(value, value.watch(), node.config.read("shop.limit"), node.config.history("shop")),
         *(node.discovery.instances("shop"), node.discovery.subscribe("shop")),
         *(node.router.select("shop"), node.router.statistics(), node.monitor.services()),
@@ -97,7 +97,7 @@ async def test_every_reachable_attribute_is_documented(app: App) -> None:
 
 async def test_reprs_show_no_private_names(app: App) -> None:
     node = await app.open()
-    topic = node.event.topic("order.placed", int)
+    topic = node.events.topic("order.placed", int)
 
     assert (repr(node.kv), repr(topic)) == ("<Kv>", "<Topic order.placed>")
     assert repr(microos.span("checkout")) == "<OpenSpan checkout>"

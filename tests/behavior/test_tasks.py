@@ -79,7 +79,7 @@ async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App)
 
 async def test_delayed_events_are_published_when_they_are_due(app: App) -> None:
     node = await app.open()
-    reminders = node.event.topic("reminder", Order)
+    reminders = node.events.topic("reminder", Order)
 
     async with reminders.subscribe() as events:
         await reminders.publish(Order(id=0), delay=timedelta(days=1), timeout=PATIENCE)

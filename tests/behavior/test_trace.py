@@ -40,8 +40,8 @@ async def test_all_nodes_return_the_same_tree(app: App) -> None:
     nodes = [await app.open(cart), await app.open(shop, stock), await app.open()]
     await nodes[2].call(order, "ann")
 
-    (found,) = (await nodes[0].trace.search(text="order", timeout=PATIENCE)).traces
-    traces = [await node.trace.read(found.id, timeout=PATIENCE) for node in nodes]
+    (found,) = (await nodes[0].traces.search(text="order", timeout=PATIENCE)).traces
+    traces = [await node.traces.read(found.id, timeout=PATIENCE) for node in nodes]
 
     assert traces[0].missing == ()
     assert all(trace == traces[0] for trace in traces)
@@ -72,8 +72,8 @@ async def test_an_application_span_contains_its_calls_and_its_failure(app: App) 
     with pytest.raises(microos.RemoteError), microos.span("request"):
         await node.call(price)
 
-    (found,) = (await node.trace.search(failed=True, timeout=PATIENCE)).traces
-    trace = await node.trace.read(found.id, timeout=PATIENCE)
+    (found,) = (await node.traces.search(failed=True, timeout=PATIENCE)).traces
+    trace = await node.traces.read(found.id, timeout=PATIENCE)
     assert {("", "span request"), ("span request", "call shop.price")} <= edges_of(trace).keys()
     assert all(span.error for span in trace.spans)
     tracebacks = {span.kind: span.traceback.splitlines() for span in trace.spans}
@@ -119,7 +119,7 @@ async def test_trace_state_and_flags_reach_every_kind_of_handler(app: App) -> No
         await node.call(idempotent)
         assert [number async for number in node.call(numbers)] == [1]
         await node.publish("order.seen", 1)
-        await node.event.topic("order.placed").publish(1)
+        await node.events.topic("order.placed").publish(1)
 
     await app.eventually(lambda: len(seen) == 5)
     assert seen == dict.fromkeys(seen, ("02", "a@=1,b=2"))

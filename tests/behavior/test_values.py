@@ -66,7 +66,7 @@ async def test_validators_and_serializers_never_run_in_a_node_thread(
     node_threads = {each for each in threading.enumerate() if each.name.startswith("microos")}
     bucket, counters = node.kv.bucket("items", Item), node.kv.bucket("counters", Observed)
     table = node.db.table("items", Item, database="shop")
-    topic, value = node.event.topic("sold", Item), node.config.value("item", Item)
+    topic, value = node.events.topic("sold", Item), node.config.value("item", Item)
     threads.clear()
 
     assert await node.call(echo, item) == item

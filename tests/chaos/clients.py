@@ -107,7 +107,7 @@ class Clients:
             "atomic": node.kv.bucket("atomic", str),
             "durable": node.kv.bucket("durable", str, durable=True),
         }
-        self._topic = node.event.topic(TOPIC, str)
+        self._topic = node.events.topic(TOPIC, str)
         self._known: dict[str, Known] = {}
         self._is_stopping = False
         self._has_stopped = anyio.Event()
@@ -240,14 +240,14 @@ class Clients:
     async def audit(self) -> None:
         """Record every event that the cluster still retains."""
         position = 0
-        while events := await self._node.event.search(TOPIC, after=position, limit=1000):
+        while events := await self._node.events.search(TOPIC, after=position, limit=1000):
             for event in events:
                 self._recorder.record("audit", event.value)
             position = events[-1].position
 
     async def lag(self) -> int:
         """Return the lag of the consumer group, in events."""
-        return sum(group.lag for group in await self._node.event.groups())
+        return sum(group.lag for group in await self._node.events.groups())
 
     # Unconditional store operations.
 

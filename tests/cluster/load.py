@@ -28,4 +28,4 @@ async def _use(node: Node, value: int) -> None:
     """Perform one write, in a task that exits when the node's process does."""
     with suppress(MicroosError):
         await node.kv.bucket("load", int).put(str(value % 10), value, timeout=2.0)
-        await node.event.topic("load", int).publish(value, timeout=2.0)
+        await node.events.topic("load", int).publish(value, timeout=2.0)

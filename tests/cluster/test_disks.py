@@ -55,9 +55,9 @@ def test_config_writes_do_not_permanently_fill_a_disk(snapshot_after_bytes: int)
 def test_events_with_a_size_limit_do_not_permanently_fill_a_disk() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.retention(size=4 * MIB)
+        await cluster[0].events.retention(size=4 * MIB)
         cluster.machines[0].memory_disk.capacity = 24 * MIB
-        topic = cluster[0].event.topic("photo.taken", bytes)
+        topic = cluster[0].events.topic("photo.taken", bytes)
         for _ in range(150):
             with suppress(LimitError):
                 await topic.publish_many([bytes(40_000)] * 10, timeout=20.0)
@@ -71,7 +71,7 @@ def test_events_with_a_size_limit_do_not_permanently_fill_a_disk() -> None:
 def test_space_is_freed_soon_after_event_retention_is_reduced() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        topic = cluster[0].event.topic("photo.taken", bytes)
+        topic = cluster[0].events.topic("photo.taken", bytes)
         for _ in range(20):
             await topic.publish_many([bytes(40_000)] * 10, timeout=20.0)
         await cluster.sleep(2.0)
@@ -95,7 +95,7 @@ def test_space_is_freed_soon_after_event_retention_is_reduced() -> None:
 
         assert min(files()) > 3
         memory_disk.before = fail_once
-        await cluster[0].event.retention(size=1 * MIB)
+        await cluster[0].events.retention(size=1 * MIB)
         await cluster.wait_until(lambda: max(files()) <= 1, 5.0, "the old files were deleted")
         assert failed
 
@@ -107,7 +107,7 @@ def test_events_are_rejected_before_the_disk_runs_out_of_space_for_config_and_lo
         await cluster.ready()
         for machine in cluster.machines:
             machine.memory_disk.capacity = 96 * MIB
-        topic = cluster[0].event.topic("photo.taken", bytes)
+        topic = cluster[0].events.topic("photo.taken", bytes)
         with pytest.raises(LimitError, match="disk is nearly full") as rejected:
             for _ in range(300):
                 await topic.publish_many([bytes(40_000)] * 10, timeout=20.0)
@@ -120,7 +120,7 @@ def test_events_are_rejected_before_the_disk_runs_out_of_space_for_config_and_lo
                 pass
         assert {node.statistics().storage for node in cluster.nodes} == {"ok"}
 
-        await cluster[0].event.retention(size=4 * MIB)
+        await cluster[0].events.retention(size=4 * MIB)
         await cluster.sleep(30.0)
         await topic.publish(b"last")
 

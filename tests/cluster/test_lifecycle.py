@@ -18,7 +18,7 @@ from microos._cluster.consensus.member.group import MemberGroup
 from microos._cluster.consensus.member.requests import PendingCommand
 from microos._cluster.consensus.sessions.driver import SUBMIT
 from microos._net.diagnostics import ForeignTraffic
-from microos._node.open import open_in_runtime
+from microos._startup.open import open_in_runtime
 from microos.config._config import ConfigItem
 from microos.config._machine import ConfigMachine
 from microos.config._messages import PutDocument

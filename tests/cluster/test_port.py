@@ -15,7 +15,7 @@ from microos._base.types import Address
 from microos._cluster import port
 from microos._cluster.local_node import LocalNode, open_local_node
 from microos._net.system import SystemNetwork, source_address
-from microos._node.open import opener
+from microos._startup.open import opener
 from microos._storage.memory import MemoryDisk
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings

@@ -14,7 +14,7 @@ import trio
 from microos._base.types import Address
 from microos._cluster.diagnostics import DiskFull, DiskWritable, NodeReady
 from microos._net.diagnostics import DuplicateNodeId
-from microos._node.open import open_in_runtime
+from microos._startup.open import open_in_runtime
 from microos._telemetry.log_record import record_of
 from microos.errors import NoQuorumError, StorageError
 from microos.ring.diagnostics import ReplicasLost

@@ -38,9 +38,11 @@ def write_data(node: Node, stage: str) -> None:
     node.auth.accounts.create(stage, secret=shop.PASSWORD, scopes=["orders:read"], user=True)
     node.auth.policy.allow(f"{stage}.*", scope="orders:read")
 
-    node.event.topic("order.placed", shop.Order).publish(shop.order(stage), key="o-1")
+    node.events.topic("order.placed", shop.Order).publish(shop.order(stage), key="o-1")
     assert shop.handled.get(timeout=shop.TIMEOUT) == shop.order(stage)
-    eventually(lambda: not any(group.lag for group in node.event.groups()), "offsets are committed")
+    eventually(
+        lambda: not any(group.lag for group in node.events.groups()), "offsets are committed"
+    )
 
     placed = shop.order(stage)
     node.tasks.enqueue(shop.send_receipt, placed, id=f"done-{stage}").result(timeout=shop.TIMEOUT)
@@ -69,11 +71,11 @@ def save_cluster(folder: Path, directory: Path) -> dict[str, Any]:
 
     raft = RaftSettings(snapshot_after_entries=100)
     with shop.open_node(directory, shop.mailer, raft=raft) as node:
-        node.event.retention(seconds=shop.DECADES)
+        node.events.retention(seconds=shop.DECADES)
         write_data(node, "snapshot")
         # This many topics close a chunk, which is stored in a file of its own.
         for number in range(CHUNK_TOPICS):
-            node.event.topic(f"filler.{number}", int).publish(number)
+            node.events.topic(f"filler.{number}", int).publish(number)
         with node.sync.lock("released"):
             older = snapshots()
             for number in range(100):
@@ -85,7 +87,7 @@ def save_cluster(folder: Path, directory: Path) -> dict[str, Any]:
         write_data(node, "log")
 
     with shop.open_node(directory) as node:  # Without the mailer, this work stays unfinished.
-        node.event.topic("order.placed", shop.Order).publish(shop.order("pending"), key="o-1")
+        node.events.topic("order.placed", shop.Order).publish(shop.order("pending"), key="o-1")
         node.tasks.enqueue(shop.send_receipt, shop.order("pending"), id="pending")
         (folder / "backup").write_bytes(node.backup(events=True))
         with node.sync.lock("held", ttl=3600) as lease:

@@ -58,7 +58,7 @@ def assert_has_the_saved_data(node: Node, fencing_token: int) -> None:
     with node.sync.lock("released", wait=0) as lease:
         assert lease.token > fencing_token
 
-    items = [event.value["item"] for event in node.event.search("order.placed")]
+    items = [event.value["item"] for event in node.events.search("order.placed")]
     assert items == [*shop.STAGES, "pending"]
     # Events with one key are handled in order, so lost offsets would redeliver the old ones first.
     assert shop.handled.get(timeout=shop.TIMEOUT) == shop.order("pending")

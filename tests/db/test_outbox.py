@@ -129,7 +129,7 @@ def is_drained(engine: sa.Engine) -> bool:
 async def published(node: microos.Node, engine: sa.Engine, topic: str = "paid") -> list[Any]:
     """Wait until the relay has deleted all committed rows, and return the topic's values."""
     await until(lambda: is_drained(engine))
-    return [event.value for event in await node.event.search(topic, limit=100_000)]
+    return [event.value for event in await node.events.search(topic, limit=100_000)]
 
 
 @everywhere
@@ -334,7 +334,7 @@ def test_a_malformed_row_is_named_and_does_not_block_other_topics(
     monkeypatch.setattr("microos.db._outbox.REPORT_INTERVAL", 0.0)
 
     async def main() -> None:
-        async with open_node() as node, node.event.topic("paid").subscribe() as events:
+        async with open_node() as node, node.events.topic("paid").subscribe() as events:
             outbox = await node.db.outbox(engine, OUTBOX)
             with engine.begin() as connection:
                 connection.execute(OUTBOX.insert(), {"id": "poison", "topic": 1, "record": b"?"})
@@ -391,7 +391,7 @@ def test_a_copy_replaces_a_sqlite_database(engine: sa.Engine, tmp_path: Path) ->
 
     async def main() -> None:
         async with serving(source) as (node, orders):
-            await node.event.retention(quotas={"placed": 1})  # Keep the event in the outbox.
+            await node.events.retention(quotas={"placed": 1})  # Keep the event in the outbox.
             await orders.put("o-Ä", Order(total=-1), ttl=3600.0, publish={"placed": 1})
             await asyncio.gather(*(orders.put(f"o-{n}", Order(total=n)) for n in range(120)))
             before = await orders.search(total__lt=50, order_by="total", limit=100)
@@ -406,11 +406,11 @@ def test_a_copy_replaces_a_sqlite_database(engine: sa.Engine, tmp_path: Path) ->
 
         async with (
             serving(engine.url) as (node, orders),
-            node.event.topic("placed").subscribe() as events,
+            node.events.topic("placed").subscribe() as events,
         ):
             assert await orders.search(total__lt=50, order_by="total", limit=100) == before
             assert await orders.count(placed=Order(total=0).placed) == 121
-            await node.event.retention(quotas={"placed": 0})
+            await node.events.retention(quotas={"placed": 0})
             assert (await anext(events)).key == "o-Ä"
 
     with pytest.MonkeyPatch.context() as patch:
@@ -445,7 +445,7 @@ def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_cras
         await form_cluster(cluster, 1, 2)
         admin = cluster[0]
         await admin.auth.accounts.create("admin", scopes=["microos:admin"])
-        await admin.event.retention(quotas={"full": 1})
+        await admin.events.retention(quotas={"full": 1})
         for rule in ("event.write/paid", "event.write/full", "lock.write/billing.outbox-*"):
             await admin.auth.policy.allow(rule, scope="", source="billing")
         await admin.auth.policy.allow("event.read/*", scope="")
@@ -457,7 +457,7 @@ def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_cras
         cluster.shift_wall_clock(3, 20.0)
 
         async def relayed(topic: str, count: int) -> None:
-            while len(events := await admin.event.search(topic, limit=100)) < count:
+            while len(events := await admin.events.search(topic, limit=100)) < count:
                 await cluster.sleep(0.5)
             assert [(each.value, each.origin) for each in events] == [
                 (number, "billing") for number in range(count)
@@ -477,7 +477,7 @@ def test_untrusted_instances_relay_in_order_despite_skew_a_full_topic_and_a_cras
                 cluster.crash(3 if leader.node == cluster[3].name else 4)
         await relayed("paid", 20)
         await relayed("full", 0)
-        await admin.event.retention(quotas={"full": 0})
+        await admin.events.retention(quotas={"full": 0})
         await relayed("full", 20)
 
     def services(number: int) -> list[Service]:

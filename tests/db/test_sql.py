@@ -311,7 +311,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
 
         while await node.db.table("microos_outbox", database="shop").count():
             await cluster.sleep(1.0)
-        events = await node.event.search("order.put", limit=1000)
+        events = await node.events.search("order.put", limit=1000)
         assert [event.value["total"] for event in events] == list(range(1, total + 1))
 
         told = [*errors, *map(repr, cluster.notes), repr(node.members()), repr(node.db.all())]

@@ -106,8 +106,8 @@ def check_threads(node: Node) -> None:
     node.kv.bucket("carts", list[str]).put("ann", ["book"])
     with node.sync.lock("ledger", wait=TIMEOUT):
         assert node.sync.owner("ledger") is not None
-    node.event.topic("order.placed", int).publish(995)
-    assert [event.value for event in node.event.search("order.placed")] == [995]
+    node.events.topic("order.placed", int).publish(995)
+    assert [event.value for event in node.events.search("order.placed")] == [995]
 
 
 async def check_asyncio(seed: str) -> None:
@@ -119,7 +119,7 @@ async def check_asyncio(seed: str) -> None:
         assert await node.kv.bucket("carts", list[str]).get("ann") == ["book"]
         async with node.sync.lock("ledger", wait=TIMEOUT):
             assert node.sync.owner("ledger") is not None
-        topic = node.event.topic("order.placed", int)
+        topic = node.events.topic("order.placed", int)
         async with asyncio.timeout(TIMEOUT), topic.subscribe() as events:
             await topic.publish(500)
             assert (await anext(events)).value == 500
@@ -182,7 +182,7 @@ def check_django(node: Node) -> None:
     from django.conf import settings
     from django.core.cache import cache
 
-    caches = {"default": {"BACKEND": "microos.http.django.MicroosCache"}}
+    caches = {"default": {"BACKEND": "microos.integrations.django.MicroosCache"}}
     settings.configure(CACHES=caches, SECRET_KEY=generate_secret())
     cache.set("visits", 1)
     assert cache.incr("visits") == 2
@@ -192,7 +192,7 @@ def check_fastapi(node: Node) -> None:
     from fastapi import FastAPI
     from fastapi.testclient import TestClient
 
-    from microos.http.fastapi import install
+    from microos.integrations.fastapi import install
 
     app = FastAPI()
     install(app, async_shop, settings=SETTINGS)
@@ -208,7 +208,7 @@ def check_fastapi(node: Node) -> None:
 def check_flask(node: Node) -> None:
     from flask import Flask
 
-    from microos.http.flask import Microos
+    from microos.integrations.flask import Microos
 
     app = Flask(__name__)
     lazy_node = Microos(app, shop, settings=SETTINGS).node

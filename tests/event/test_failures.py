@@ -45,7 +45,7 @@ def test_only_a_poison_event_alerts_and_its_remedies_outlive_the_consumer() -> N
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        events = cluster[0].event
+        events = cluster[0].events
         await cluster.sleep(2.0)
         await events.topic("order.placed").publish(0)
         await cluster.sleep(0.5)
@@ -86,7 +86,7 @@ def test_dead_letters_count_until_they_are_resolved_or_expire(
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        events, topic = cluster[0].event, cluster[0].event.topic("order.placed")
+        events, topic = cluster[0].events, cluster[0].events.topic("order.placed")
         await topic.publish_many(range(8), keys=["a"] * 8)
         await cluster.sleep(5.0)
         assert (await gauges(cluster), await alerts(cluster)) == ([0, 0, 8], {"dead_letters"})
@@ -139,7 +139,7 @@ def test_discarding_includes_the_dead_letters_that_are_not_listed(
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        events, topic = cluster[0].event, cluster[0].event.topic("order.placed")
+        events, topic = cluster[0].events, cluster[0].events.topic("order.placed")
         await topic.publish_many(range(5), keys=["a"] * 5)
         await cluster.sleep(2.0)
         assert [await events.discard("mailer"), await events.discard("mailer")] == [5, 0]
@@ -160,7 +160,7 @@ def test_an_event_can_be_skipped_after_its_dead_letter_was_rejected() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        events = cluster[0].event
+        events = cluster[0].events
         await events.retention(quotas={"order.placed.dlq": 1})
         await events.topic("order.placed").publish_many([1, 2], keys=["a", "a"])
         await cluster.sleep(2.0)

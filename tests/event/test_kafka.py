@@ -78,13 +78,13 @@ async def test_an_ordinary_consumer_reads_our_events(kafka: str) -> None:
     order = Order(id=1, placed=datetime(2026, 1, 2, tzinfo=UTC))
     values = [b"\xff", {"at": order.placed, 5: (b"x", Decimal(1))}, None, float("inf"), 1 << 63]
     async with opened(kafka) as (_, client):
-        topic = client.event.topic("order.placed", Order)
+        topic = client.events.topic("order.placed", Order)
         await topic.publish(order, key="foobar", id="o-1", metadata={"shop": "é\0.", "ce_id": "x"})
-        await client.event.topic("odd").publish_many(values, keys=["abc"] * len(values))
-        (ours,) = await client.event.search("order.placed")
-        await client.event.topic("ce").publish(b'{"id": "x"}', id="\0y", content_type=STRUCTURED)
-        assert [(e.id, e.value) for e in await client.event.search("ce")] == [("\0y", {"id": "x"})]
-        assert [event.value for event in await client.event.search("odd")] == values
+        await client.events.topic("odd").publish_many(values, keys=["abc"] * len(values))
+        (ours,) = await client.events.search("order.placed")
+        await client.events.topic("ce").publish(b'{"id": "x"}', id="\0y", content_type=STRUCTURED)
+        assert [(e.id, e.value) for e in await client.events.search("ce")] == [("\0y", {"id": "x"})]
+        assert [event.value for event in await client.events.search("odd")] == values
         async with topic.subscribe(since=0) as reader:
             assert (await anext(reader)).value == order
     assert (ours.id, ours.metadata, ours.content_type) == (
@@ -135,8 +135,8 @@ async def test_we_read_an_ordinary_producer(kafka: str) -> None:
         assert await trio.to_thread.run_sync(producer.flush, 60.0) == 0
 
         await until(lambda: len(orders) == 3 and len(raw) == 2)
-        await until(member.event.dead_letters, "orders", length=3)
-        found = await member.event.search("order.placed")
+        await until(member.events.dead_letters, "orders", length=3)
+        found = await member.events.search("order.placed")
     assert sorted((e.value.id, e.id, e.key, e.origin, e.trace) for e in orders) == [
         (0, "e0", "k", "/java", TRACE),
         (1, "e1", "k", "/java", TRACE),
@@ -167,13 +167,13 @@ async def test_only_committed_transactions_are_read(kafka: str) -> None:
             end(60.0)
 
     async def is_caught_up() -> bool:
-        return [group.lag for group in await member.event.groups()] == [0]
+        return [group.lag for group in await member.events.groups()] == [0]
 
     async with opened(kafka, shop) as (member, _):
         await trio.to_thread.run_sync(produce)
         await until(lambda: handled)
         await until(is_caught_up)
-        found = await member.event.search("order.placed", reverse=True, limit=1)
+        found = await member.events.search("order.placed", reverse=True, limit=1)
         assert [event.value for event in found] == handled == [0]
         await trio.to_thread.run_sync(producer.commit_transaction, 60.0)
         await until(lambda: handled == [0, 2, 2, 2])
@@ -201,7 +201,7 @@ class Ledger:
                 running.discard(event.key)
 
     async def publish(self, node: Node) -> None:
-        topic = node.event.topic("entry.made", int)
+        topic = node.events.topic("entry.made", int)
         for number in count():
             try:
                 await topic.publish(number, key=f"k{number % 8}", timeout=2.0)
@@ -226,7 +226,7 @@ async def test_rebalances_under_load_neither_repeat_nor_reorder_events(kafka: st
             await ledger.progress()
             for _ in range(2):
                 async with client_of(member, ledger.service) as other:
-                    consumer = other.event._consumer_groups.consumers[-1]
+                    consumer = other.events._consumer_groups.consumers[-1]
                     await until(lambda: consumer.core and consumer.core.partitions)  # noqa: B023
                     await ledger.progress()
             nursery.cancel_scope.cancel()
@@ -248,22 +248,22 @@ async def test_a_failing_key_holds_back_the_offset_and_bounds_memory(kafka: str)
 
     async with opened(kafka + "&partitions=1") as (member, _):
         keys = [*"abaa", *"b" * (total - 4)]
-        await member.event.topic("order.placed", int).publish_many(range(total), keys=keys)
+        await member.events.topic("order.placed", int).publish_many(range(total), keys=keys)
         async with client_of(member, shop) as node:
             await until(lambda: handled == [0, 2, 3] and len(attempts) == 2)
-            core: Any = node.event._consumer_groups.consumers[-1].core
+            core: Any = node.events._consumer_groups.consumers[-1].core
             assert core.backlog(0) < 2 * BACKLOG_MAX
-        broker: Any = member.event._broker
+        broker: Any = member.events._broker
         assert [each.offset for each in broker._cluster.committed("shop").values()] == [1]
-        (group,) = await member.event.groups()
+        (group,) = await member.events.groups()
         assert (group.lag, group.failing, group.oldest > 0) == (total - 3, 1, True)
 
         async with client_of(member, shop):
             await until(lambda: len(attempts) > 2)
-            (failing,) = await member.event.failing("shop")
-            await member.event.skip("shop", failing.id)
+            (failing,) = await member.events.failing("shop")
+            await member.events.skip("shop", failing.id)
             await until(lambda: len(handled) >= total - 1)
-        await member.event.delete_group("shop")
+        await member.events.delete_group("shop")
         assert broker._cluster.committed("shop") == {}
     assert attempts[:3] == [1, 2, 3]
     assert handled == [0, *range(2, total)]
@@ -282,12 +282,12 @@ async def test_large_events_behind_a_failing_key_pause_only_their_partition(
             raise ValueError("not this one")
 
     async with opened(kafka, shop) as (member, _):
-        topic = member.event.topic("image", bytes)
+        topic = member.events.topic("image", bytes)
         await topic.publish(bytes(20_000), key="foobar", timeout=60.0)
         await until(lambda: len(keys) > 1)
         await topic.publish(b"", key="abc")
         await until(lambda: "abc" in keys)
-        assert await member.event.failing("shop")
+        assert await member.events.failing("shop")
 
 
 async def test_events_that_kafka_deletes_unhandled_are_reported(
@@ -318,7 +318,7 @@ async def test_events_that_kafka_deletes_unhandled_are_reported(
         await trio.to_thread.run_sync(deletion.result)
 
     async with opened(kafka + "&partitions=1") as (member, _):
-        topic = member.event.topic("order.placed", int)
+        topic = member.events.topic("order.placed", int)
         async with client_of(member, shop):
             await topic.publish(0, key="a", timeout=60.0)
             await until(lambda: paused)
@@ -351,7 +351,7 @@ async def test_log_truncation_does_not_skip_a_failing_event(
         seen.append(number)
 
     async with opened(kafka + "&partitions=1", shop) as (member, _):
-        await member.event.topic("order.placed", int).publish_many(range(3), timeout=60.0)
+        await member.events.topic("order.placed", int).publish_many(range(3), timeout=60.0)
         await until(lambda: 0 in seen)
 
 
@@ -360,7 +360,7 @@ async def test_publishing_outlasts_a_deleted_topic_and_a_hung_broker(
 ) -> None:
     admin = AdminClient(plain_options(kafka))
     async with opened(kafka) as (member, _):
-        topic = member.event.topic("order.placed", int)
+        topic = member.events.topic("order.placed", int)
         await topic.publish(1, timeout=60.0)
         assert kafka_server.process is not None
         kafka_server.process.send_signal(signal.SIGSTOP)
@@ -394,11 +394,11 @@ async def test_an_event_that_crashes_its_consumers_becomes_a_dead_letter(kafka: 
             while True:
                 await trio.run_process(command, env=os.environ | environment, check=False)
 
-        await member.event.topic("order.placed", int).publish(1)
+        await member.events.topic("order.placed", int).publish(1)
         nursery.start_soon(keep_restarting)
-        await until(member.event.groups)
-        await until(member.event.dead_letters, "mailer")
-        (letter,) = await member.event.dead_letters("mailer")
+        await until(member.events.groups)
+        await until(member.events.dead_letters, "mailer")
+        (letter,) = await member.events.dead_letters("mailer")
         nursery.cancel_scope.cancel()
     assert "the process crashed on every attempt" in letter.error
 
@@ -420,10 +420,10 @@ async def test_nothing_is_lost_when_the_broker_is_killed(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ledger.publish, client)
             await ledger.progress()
-            groups = len(await member.event.groups())  # This caches the groups' coordinator.
+            groups = len(await member.events.groups())  # This caches the groups' coordinator.
             kafka_server.stop()
             try:
-                await client.event.topic("entry.made", int).publish(-1, key="late", delay=0.001)
+                await client.events.topic("entry.made", int).publish(-1, key="late", delay=0.001)
                 assert await (await client.tasks.enqueue(double, 2)).result(timeout=60.0) == 4
                 await until(is_reported, member, True)
                 await until(lambda: UnavailableError in ledger.errors)
@@ -434,7 +434,7 @@ async def test_nothing_is_lost_when_the_broker_is_killed(
             nursery.cancel_scope.cancel()
         await until(lambda: ledger.acknowledged <= set(ledger.numbers()))
         await until(is_reported, member, False)
-        assert len(await member.event.groups()) == groups
+        assert len(await member.events.groups()) == groups
     assert ledger.overlaps == []
     for numbers in ledger.handled.values():
         assert list(dict.fromkeys(numbers)) == sorted(set(numbers))
@@ -481,11 +481,11 @@ async def test_the_move_to_kafka_loses_no_event(kafka: str, tmp_path: Path) -> N
         await member.wait_ready(60.0)
         async with client_of(member, shop):
             pass
-        await member.event.topic("order.placed", int).publish(1)
-        await member.event.topic("order.placed", int).publish(2, delay=2.0)
+        await member.events.topic("order.placed", int).publish(1)
+        await member.events.topic("order.placed", int).publish(2, delay=2.0)
     async with microos.open(settings=settings.replace(event={"backend": kafka})) as member:
         await member.wait_ready(60.0)
-        await member.event.topic("order.placed", int).publish(3)
+        await member.events.topic("order.placed", int).publish(3)
         async with client_of(member, shop):
             await until(lambda: {*handled} == {1, 2, 3})
 
@@ -493,19 +493,19 @@ async def test_the_move_to_kafka_loses_no_event(kafka: str, tmp_path: Path) -> N
 async def test_what_kafka_cannot_do_is_rejected(kafka: str) -> None:
     async with opened(kafka) as (_, client):
         with pytest.raises(RejectedError, match="no order across partitions"):
-            await client.event.search("order.*", after=5)
+            await client.events.search("order.*", after=5)
         with pytest.raises(RejectedError, match="no order across partitions"):
-            await anext(client.event.topic("order.*").subscribe(after=5))
+            await anext(client.events.topic("order.*").subscribe(after=5))
         with pytest.raises(RejectedError, match="quotas are not supported by Kafka"):
-            await client.event.retention(quotas={"order.placed": 5})
+            await client.events.retention(quotas={"order.placed": 5})
         with pytest.raises(ValueError, match="invalid topic 'commandé': in Kafka"):
-            await client.event.topic("commandé").publish(1, delay=5)
+            await client.events.topic("commandé").publish(1, delay=5)
 
 
 async def test_credentials_are_checked_at_startup(kafka_server: KafkaServer) -> None:
     url = f"kafka://{USER}:%s@{kafka_server.sasl_address}?prefix=sasl."
     async with opened(url % PASSWORD) as (member, _):
-        await member.event.topic("order.placed").publish(1)
+        await member.events.topic("order.placed").publish(1)
     for wrong, problem in ((url, "Invalid username"), (url + "&lingr=1", '"lingr"')):
         with pytest.raises(SettingsError, match=rf"event\.backend: .*{problem}") as raised:
             async with opened(wrong % "hunter2"):

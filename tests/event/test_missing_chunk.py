@@ -35,16 +35,16 @@ def test_a_group_waits_for_temporarily_unavailable_events(
     async def scenario(cluster: Cluster) -> None:
         nonlocal is_ready
         await cluster.ready()
-        await cluster[0].event.retention(seconds=240)  # A chunk is closed after 10 s.
-        await cluster[0].event.topic("order.placed").publish(1)
+        await cluster[0].events.retention(seconds=240)  # A chunk is closed after 10 s.
+        await cluster[0].events.topic("order.placed").publish(1)
         await cluster.sleep(15)
-        await cluster[0].event.topic(later).publish(2)
+        await cluster[0].events.topic(later).publish(2)
         monkeypatch.setattr(EventLog, "load", load_open_chunk)
         cluster.crash(0)
         cluster.restart(0)
         is_ready = True
         await cluster.ready()
-        await cluster[0].event.search("order.placed")
+        await cluster[0].events.search("order.placed")
         await cluster.sleep(20)
         monkeypatch.setattr(EventLog, "load", load)
         await cluster.wait_until(lambda: {*handled} == expected, within=30)

@@ -39,7 +39,7 @@ def lasting(seconds: float) -> Callable[[Run], Awaitable[None]]:
 
 
 async def consumers(cluster: Cluster, machine: int) -> set[str]:
-    (group,) = await cluster[machine].event.groups()
+    (group,) = await cluster[machine].events.groups()
     return set(group.consumers)
 
 
@@ -63,7 +63,7 @@ def test_new_group_logs_its_backlog_and_skips_old_platform_events() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].config.set("old", 1)
-        await cluster[0].event.topic("order.placed", int).publish_many(range(3))
+        await cluster[0].events.topic("order.placed", int).publish_many(range(3))
         await cluster.sleep(2.0)
         await start_client(cluster, 3)
         await start_client(cluster, 4)
@@ -97,7 +97,7 @@ def test_survivor_keeps_its_speed_and_takes_over_before_its_own_backlog_ends() -
 
     async def scenario(cluster: Cluster) -> None:
         await settled(cluster, group)
-        await cluster[0].event.topic("order.placed", int).publish_many(range(1500))
+        await cluster[0].events.topic("order.placed", int).publish_many(range(1500))
         await cluster.sleep(1.5)
         interrupted = {run.value for run in group.runs[-128:] if run.machine == 2}
         cluster.crash(2)
@@ -151,12 +151,12 @@ def test_poison_event_becomes_the_only_dead_letter_of_all_groups(attempts: int) 
 
         mailer.before = crash
         await settled(cluster, mailer, billing)
-        await cluster[0].event.topic("order.placed", int).publish_many(range(5))
+        await cluster[0].events.topic("order.placed", int).publish_many(range(5))
         await cluster.sleep(1.0)
-        while any(group.lag for group in await cluster[0].event.groups()):
+        while any(group.lag for group in await cluster[0].events.groups()):
             await cluster.sleep(1.0)
 
-        (letter,) = await cluster[0].event.search("order.placed.dlq")
+        (letter,) = await cluster[0].events.search("order.placed.dlq")
         assert (letter.value, letter.metadata["microos.group"]) == (2, "mailer")
         assert crashes == max(attempts, 3)
 
@@ -169,7 +169,7 @@ def test_poison_event_becomes_the_only_dead_letter_of_all_groups(attempts: int) 
 async def break_disk(cluster: Cluster, number: int, fault: str) -> None:
     """Make a disk fill up or hang, and wait until its node has noticed a full one."""
     cluster.disk(number, **{fault: True})
-    topic = cluster[cluster.leader()].event.topic("filler", bytes)
+    topic = cluster[cluster.leader()].events.topic("filler", bytes)
     while fault == "full" and cluster[number].statistics().storage != "full":
         await topic.publish(bytes(900_000))
 
@@ -193,7 +193,7 @@ def test_consumer_with_a_bad_disk_leaves_after_its_handlers_and_rejoins(
         await cluster.ready()
         cluster.start(3)  # Later than the others, so that it isn't the leader.
         await settled(cluster, group)
-        topic, key = cluster[0].event.topic("order.placed", int), key_of(cluster, 3)
+        topic, key = cluster[0].events.topic("order.placed", int), key_of(cluster, 3)
         await topic.publish_many([-1, -2], keys=[key] * 2)
         await cluster.wait_until(lambda: group.values == [-1], 1.0)
         await break_disk(cluster, 3, fault)
@@ -219,7 +219,7 @@ def test_consumer_with_a_bad_disk_leaves_after_its_handlers_and_rejoins(
         assert sorted(group.values) == list(range(-2, 91))
         assert [run.machine for run in group.runs if run.value == 90] == [3]
         assert {run.event.attempt for run in group.runs} == {1}
-        assert await cluster[0].event.search("order.placed.dlq") == []
+        assert await cluster[0].events.search("order.placed.dlq") == []
 
     run_cluster(scenario, 4, first=3, settings=SETTINGS, services=members(group), within=200.0)
 
@@ -256,7 +256,7 @@ def test_leader_with_a_hanging_disk_gives_up_its_partitions() -> None:
         await settled(cluster, group)
         leader = cluster.leader()
         cluster.disk(leader, stalled=True)
-        topic = cluster[(leader + 1) % 3].event.topic("order.placed", int)
+        topic = cluster[(leader + 1) % 3].events.topic("order.placed", int)
         await topic.publish_many(range(90), timeout=30.0)
         await cluster.wait_until(lambda: len(set(group.values)) == 90, HANDOVER)
 
@@ -272,9 +272,9 @@ def test_consumer_that_cannot_reach_the_store_gives_up_its_partitions() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await settled(cluster, group)
-        store: Any = cluster[1].event._store
+        store: Any = cluster[1].events._store
         store.end = store.read = hang
-        topic = cluster[0].event.topic("order.placed", int)
+        topic = cluster[0].events.topic("order.placed", int)
         await topic.publish(-1, key=key_of(cluster, 1))  # Ends the read in progress.
         await topic.publish_many(range(90))
         await cluster.wait_until(lambda: len(group.runs) == 91, HANDOVER)
@@ -302,7 +302,7 @@ async def test_event_that_times_out_waiting_for_a_thread_uses_no_attempt() -> No
         await node.wait_ready(60.0)
         nursery.start_soon(node.call, occupy)
         await trio.to_thread.run_sync(is_busy.wait, 60.0)
-        await node.event.topic("order.placed", int).publish(1)
+        await node.events.topic("order.placed", int).publish(1)
         await trio.sleep(0.3)
         released.set()
         await trio.to_thread.run_sync(handled.wait, 60.0)

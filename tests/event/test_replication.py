@@ -49,11 +49,11 @@ async def stop_together(cluster: Cluster, numbers: Iterable[int]) -> None:
 
 async def publish(cluster: Cluster) -> None:
     for number in range(COUNT):
-        await cluster[0].event.topic("order.placed", int).publish(number)
+        await cluster[0].events.topic("order.placed", int).publish(number)
 
 
 async def events(cluster: Cluster, number: int) -> list[int]:
-    return [event.value for event in await cluster[number].event.search("order.*", limit=1000)]
+    return [event.value for event in await cluster[number].events.search("order.*", limit=1000)]
 
 
 @DIRECTORIES

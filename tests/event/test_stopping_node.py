@@ -27,7 +27,7 @@ def test_events_that_wait_for_a_thread_are_not_started_by_a_stopping_node() -> N
 
     with blocking.open(settings=SETTINGS) as hub:
         hub.wait_ready(PATIENCE)
-        hub.event.topic("mail", int).publish_many(range(3), keys=["a", "b", "c"])
+        hub.events.topic("mail", int).publish_many(range(3), keys=["a", "b", "c"])
         settings = SETTINGS.replace(client=True, seeds=[hub.address], rpc={"threads": 1})
         first = blocking.open(mailer, settings=settings.replace(**NO_EXPIRY))
         stopping = handle_of(first.__enter__())._kernel.shutdown.leases.stopping

@@ -40,16 +40,16 @@ MANY = 250
 
 def is_partitioned(node: Node) -> bool:
     """Return whether the backend is Kafka, which has no total order and doesn't deduplicate."""
-    return node.event._broker is not None
+    return node.events._broker is not None
 
 
 async def conform(nodes: Sequence[Node]) -> None:
     """Publish on all nodes in turn, and compare what each of them reads."""
-    first = nodes[0].event
+    first = nodes[0].events
     begin = await first._store.end()
     stored: list[str] = []
     for n in range(8):
-        topic = nodes[n % len(nodes)].event.topic(("order.placed", "order.paid")[n % 3 == 0], int)
+        topic = nodes[n % len(nodes)].events.topic(("order.placed", "order.paid")[n % 3 == 0], int)
         stored.append(await topic.publish(n, key=f"k{n // 2 % 2}", metadata={"half": str(n // 4)}))
 
     events = await first.search(limit=100)
@@ -70,14 +70,14 @@ async def conform(nodes: Sequence[Node]) -> None:
 
 
 async def ignore_repeated_ids(nodes: Sequence[Node]) -> None:
-    topics = [node.event.topic("bill.sent", int) for node in nodes]
+    topics = [node.events.topic("bill.sent", int) for node in nodes]
     assert await topics[0].publish(10, id="a") == "a"
     assert await topics[-1].publish(11, id="a") == "a"
-    assert await nodes[0].event.topic("bill.paid", int).publish(12, id="a") == "a"
+    assert await nodes[0].events.topic("bill.paid", int).publish(12, id="a") == "a"
     ids = await topics[-1].publish_many([13, 14, 15, 16], ids=["b", "a", "", "b"])
     assert ids[:2] + ids[3:] == ["b", "a", "b"]
     stored = [*range(10, 17)] if is_partitioned(nodes[0]) else [10, 12, 13, 15]
-    assert [e.value for e in await nodes[0].event.search("bill.**", limit=9)] == stored
+    assert [e.value for e in await nodes[0].events.search("bill.**", limit=9)] == stored
 
 
 async def search(node: Node, events: Sequence[Event[Any]]) -> None:
@@ -98,17 +98,17 @@ async def search(node: Node, events: Sequence[Event[Any]]) -> None:
         expected = [event for event in events if selects(event)]
         for offset, limit in ((0, 100), (0, 2), (1, 3), (2, 0), (100, 2)):
             for reverse in (False, True):
-                found = await node.event.search(
+                found = await node.events.search(
                     **arguments, offset=offset, limit=limit, reverse=reverse
                 )
                 ordered = expected[::-1] if reverse else expected
                 assert found == ordered[offset : offset + limit], (arguments, offset, reverse)
-    assert await node.event.chain("k0") == [event for event in events if event.key == "k0"]
+    assert await node.events.chain("k0") == [event for event in events if event.key == "k0"]
 
 
 async def subscribe(node: Node, events: Sequence[Event[Any]]) -> None:
     """Read from a position, from a time, and with a filter. Then wait for new events."""
-    topic = node.event.topic("order.*", int)
+    topic = node.events.topic("order.*", int)
     orders = [event for event in events if event.topic.startswith("order.")]
 
     async def read(count: int, **arguments: Any) -> list[Event[int]]:
@@ -123,7 +123,7 @@ async def subscribe(node: Node, events: Sequence[Event[Any]]) -> None:
     assert await read(len(later), since=since) == later
     assert await read(4, since=0, metadata={"half": "1"}) == orders[4:]
 
-    store, clock = node.event._store, node._kernel.runtime.clock
+    store, clock = node.events._store, node._kernel.runtime.clock
     await node._kernel.log.barrier(timeout=5.0)  # Another node has just published.
     end = await store.end()
     page = await store.read(end, EventFilter(), until=clock.now() + 0.01)
@@ -137,31 +137,31 @@ async def subscribe(node: Node, events: Sequence[Event[Any]]) -> None:
 
         nursery.start_soon(collect, one)
         nursery.start_soon(collect, other)
-        await node.event.topic("other.topic", int).publish(0)
-        await node.event.topic("order.placed", int).publish(99)
+        await node.events.topic("other.topic", int).publish(0)
+        await node.events.topic("order.placed", int).publish(99)
     assert values == [99, 99]
 
 
 async def read_many(nodes: Sequence[Node]) -> None:
     """Read more events than fit in one response, and split them across partitions."""
-    topic = nodes[-1].event.topic("many", int)
+    topic = nodes[-1].events.topic("many", int)
     for n in range(20):
         await topic.publish(n)
     for begin in range(20, MANY, 46):
         await topic.publish_many(range(begin, begin + 46))
-    await nodes[-1].event.topic("rare", int).publish(1)
+    await nodes[-1].events.topic("rare", int).publish(1)
     for node in nodes:
-        found = await node.event.search("many", offset=30, limit=MANY)
+        found = await node.events.search("many", offset=30, limit=MANY)
         assert [event.value for event in found] == [*range(30, MANY)]
-        found = await node.event.search("many", offset=30, limit=MANY, reverse=True)
+        found = await node.events.search("many", offset=30, limit=MANY, reverse=True)
         assert [event.value for event in found] == [*range(MANY - 31, -1, -1)]
-        async with node.event.topic("many", int).subscribe(since=0) as reader:
+        async with node.events.topic("many", int).subscribe(since=0) as reader:
             assert [(await anext(reader)).value for _ in range(MANY)] == [*range(MANY)]
 
-        assert [event.value for event in await node.event.search("rare", after=0)] == [1]
+        assert [event.value for event in await node.events.search("rare", after=0)] == [1]
         if is_partitioned(node):
             continue
-        store = node.event._store
+        store = node.events._store
         every = await store.search(EventFilter(("many",)), limit=MANY)
         assert len({event.key % PARTITIONS for event in every.events[:20]}) > 8
         low = (1 << PARTITIONS // 2) - 1
@@ -182,18 +182,18 @@ def test_events_in_the_log_conform() -> None:
         await cluster.ready()
         await conform([cluster[0], cluster[3]])
 
-        await cluster[0].event.retention(quotas={"small": 1500})
+        await cluster[0].events.retention(quotas={"small": 1500})
         with pytest.raises(ValueError, match=r"invalid topic 'small\.\*'"):
-            await cluster[0].event.retention(quotas={"small.*": 1500})
-        small = cluster[3].event.topic("small", bytes)
+            await cluster[0].events.retention(quotas={"small.*": 1500})
+        small = cluster[3].events.topic("small", bytes)
         with pytest.raises(LimitError, match="its quota of 1500 bytes"):
             await small.publish_many([bytes(1000), bytes(1000)])
-        assert await cluster[0].event.search("small") == []
+        assert await cluster[0].events.search("small") == []
 
-        await cluster[0].event.retention(quotas={"large": 700_000})
+        await cluster[0].events.retention(quotas={"large": 700_000})
         with pytest.raises(UncertainError, match="only the first 1 of 2 events") as raised:
-            await cluster[3].event.topic("large", bytes).publish_many([bytes(600_000)] * 2)
-        assert raised.value.facts["stored"] == len(await cluster[0].event.search("large")) == 1
+            await cluster[3].events.topic("large", bytes).publish_many([bytes(600_000)] * 2)
+        assert raised.value.facts["stored"] == len(await cluster[0].events.search("large")) == 1
 
     run_cluster(scenario, 4, first=3)
 
@@ -202,7 +202,7 @@ def test_events_in_the_log_conform() -> None:
 def test_search_of_many_events_lets_other_tasks_run() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.topic("many").publish_many([None] * 8 * limits.EVENT_BATCH_SIZE)
+        await cluster[0].events.topic("many").publish_many([None] * 8 * limits.EVENT_BATCH_SIZE)
         turns = 0
 
         async def count() -> None:
@@ -213,7 +213,7 @@ def test_search_of_many_events_lets_other_tasks_run() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(count)
-            assert await cluster[0].event.search("many", origin="nobody") == []
+            assert await cluster[0].events.search("many", origin="nobody") == []
             nursery.cancel_scope.cancel()
         assert turns >= 5
 
@@ -260,7 +260,7 @@ async def concurrently(*calls: Callable[[], Awaitable[bool]]) -> list[bool]:
 
 async def resolve_failures(nodes: Sequence[Node], refunds: Refunds) -> None:
     """Have two operators list, retry and skip failing events and dead letters."""
-    ann, bob = (node.event for node in nodes)
+    ann, bob = (node.events for node in nodes)
     clock, handled = nodes[0]._kernel.runtime.clock, refunds.handled
 
     async def settle(hasty: tuple[int, ...], patient: tuple[int, ...]) -> None:
@@ -402,7 +402,7 @@ async def test_group_handles_events_after_a_consumer_has_crashed() -> None:
             env={**os.environ, **environment},
             check=False,
         )
-        groups = member.event._consumer_groups.machine.groups
+        groups = member.events._consumer_groups.machine.groups
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run)  # The nursery waits for this process to exit.
@@ -411,7 +411,7 @@ async def test_group_handles_events_after_a_consumer_has_crashed() -> None:
                     lambda: len(groups["mailer"].consumers) == 2,
                     "there are two members",
                 )
-                await client.event.topic("order.placed", int).publish_many(range(40))
+                await client.events.topic("order.placed", int).publish_many(range(40))
                 await done.wait()
     assert attempts[3] >= 2
 
@@ -429,7 +429,7 @@ async def test_new_group_starts_with_the_retained_events() -> None:
         handled["latest"].add(value)
 
     async with opened("") as (member, _):
-        topic = member.event.topic("order.placed", int)
+        topic = member.events.topic("order.placed", int)
         await topic.publish_many(range(MANY), keys=["k"] * MANY)
         settings = Settings.local()
         async with microos.open(
@@ -474,7 +474,7 @@ async def test_subscription_survives_an_outage_of_the_store(
         return await read(log, after, event_filter, until=until)
 
     async with microos.open(settings=Settings.local()) as node:
-        topic = node.event.topic("order.placed", int)
+        topic = node.events.topic("order.placed", int)
         await topic.publish(1)
         monkeypatch.setattr(EventLog, "read", fail_first)
         async with topic.subscribe(since=0) as reader:

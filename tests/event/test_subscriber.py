@@ -32,9 +32,9 @@ def test_consumer_takes_over_partitions_after_its_store_has_failed() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        groups = cluster[0].event._consumer_groups.machine.groups
+        groups = cluster[0].events._consumer_groups.machine.groups
         await cluster.wait_until(lambda: [len(g.consumers) for g in groups.values()] == [3], 30.0)
-        store, failures = cluster[0].event._store, [1, 2, 3]
+        store, failures = cluster[0].events._store, [1, 2, 3]
         end = store.end
 
         async def fail_first() -> int:
@@ -46,7 +46,7 @@ def test_consumer_takes_over_partitions_after_its_store_has_failed() -> None:
         cluster.crash(1)
         store.end = fail_first  # type: ignore[method-assign]
         await cluster.wait_until(lambda: not failures, 60.0)
-        await cluster[2].event.topic("order.placed", int).publish_many(range(50))
+        await cluster[2].events.topic("order.placed", int).publish_many(range(50))
         await cluster.wait_until(lambda: len(handled) == 50, 60.0)
 
     run_cluster(scenario, 3, services=lambda _: [mailer])
@@ -67,7 +67,9 @@ def test_backlog_neither_starves_the_node_nor_leaks_context_between_events() -> 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(cluster[0].event.topic("order.placed", int).publish_many, range(500))
+            nursery.start_soon(
+                cluster[0].events.topic("order.placed", int).publish_many, range(500)
+            )
             await has_started.wait()
             assert len(inherited) <= 2 * limits.EVENTS_RUNNING
         await cluster.wait_until(lambda: len(inherited) == 500, 60.0)
@@ -93,7 +95,7 @@ def test_event_that_fails_after_each_retry_keeps_its_id_and_metadata() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        events = cluster[0].event
+        events = cluster[0].events
         await events.topic("order.placed", int).publish(1, id="i" * 256, metadata={"by": "ann"})
         for retries in range(1, 6):
             await cluster.wait_until(lambda: len(found) == retries, 5.0)  # noqa: B023
@@ -116,11 +118,11 @@ def test_json_that_handlers_cannot_decode_becomes_a_dead_letter() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        topic = cluster[0].event.topic("order.placed")
+        topic = cluster[0].events.topic("order.placed")
         for text in ("{", 5, 1 << 64):
             await topic.publish(f"{text}", key="k", content_type="application/json")
         await cluster.wait_until(lambda: found == [5, 1 << 64], 1.0)
-        (letter,) = await cluster[0].event.search("order.placed.dlq")
+        (letter,) = await cluster[0].events.search("order.placed.dlq")
         assert letter.value == b"{"
         assert "failed to decode the event" in letter.metadata["microos.reason"]
 
@@ -146,7 +148,7 @@ def test_handlers_and_readers_decode_values_with_the_same_rules() -> None:
             ("number.names", dict[int, str], '{"1": "one"}', {1: "one"}),
             ("text.plain", bytes, "one", b"one"),
         ):
-            topic = cluster[0].event.topic(name, of)
+            topic = cluster[0].events.topic(name, of)
             kind = "application/json" if "{" in data else "text/plain"
             await topic.publish(data, content_type=kind)  # type: ignore[arg-type]
             async with topic.subscribe(since=0) as events:
@@ -168,7 +170,7 @@ def test_subscriber_of_messages_gets_json_as_values() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.sleep(1.0)
-        topic = cluster[0].event.topic("order.placed")
+        topic = cluster[0].events.topic("order.placed")
         await topic.publish('{"total": 5}', content_type="application/json")
         await cluster.wait_until(lambda: found == [{"total": 5}], 1.0)
 
@@ -189,7 +191,7 @@ def test_unresponsive_consumer_delays_few_events_of_its_group() -> None:
         await cluster.sleep(1.0)
         cluster.partition((2,), (0, 1))
         for begin in range(0, 1500, 100):
-            topic = cluster[0].event.topic("order.placed", int)
+            topic = cluster[0].events.topic("order.placed", int)
             await topic.publish_many(range(begin, begin + 100))
         await cluster.sleep(1.0)
         assert len(found) >= 1500 - IN_FLIGHT_MAX
@@ -210,16 +212,16 @@ def test_group_accepts_only_consumers_with_the_same_topics() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        groups = cluster[0].event._consumer_groups.machine.groups
+        groups = cluster[0].events._consumer_groups.machine.groups
         await cluster.wait_until(lambda: bool(groups), 30.0)
         (topic,) = groups["orders"].patterns
-        await cluster[0].event.topic(topic, int).publish_many(range(50))
+        await cluster[0].events.topic(topic, int).publish_many(range(50))
         await cluster.wait_until(lambda: len(handled) == 50, 60.0)
         assert len(groups["orders"].consumers) == 1
 
         # The other consumer takes over, as it would in an upgrade.
         first = ("order.placed", "order.paid").index(topic)
-        other = cluster[1 - first].event
+        other = cluster[1 - first].events
         await cluster.stop(first)
         await cluster.wait_until(lambda: topic not in patterns(other), 30.0)
         (topic,) = patterns(other)
@@ -260,9 +262,9 @@ def test_event_in_progress_has_its_value_and_is_not_reported_as_failing() -> Non
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.topic("order.placed", int).publish(7)
+        await cluster[0].events.topic("order.placed", int).publish(7)
         await cluster.sleep(1.0)
-        (group,) = await cluster[0].event.groups()
+        (group,) = await cluster[0].events.groups()
         assert (values, group.lag, group.failing) == ([7], 1, 0)
 
     run_cluster(scenario, 1, services=lambda _: [shop])
@@ -284,7 +286,7 @@ async def test_retry_starts_only_after_the_thread_of_the_previous_attempt_has_fi
 
     async with microos.open(mailer, settings=Settings.local()) as node:
         await node.wait_ready(60.0)
-        await node.event.topic("order.placed", int).publish(1)
+        await node.events.topic("order.placed", int).publish(1)
         assert await trio.to_thread.run_sync(next_began.wait, 60.0)
     assert overlaps == [False]
 
@@ -300,14 +302,14 @@ def test_handlers_resume_immediately_after_all_nodes_were_killed() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].event.topic("order.placed").publish(1)
+        await cluster[0].events.topic("order.placed").publish(1)
         await cluster.wait_until(lambda: handled == [1], within=5.0)
         for number in range(3):
             cluster.crash(number, power=False)
         for number in range(3):
             cluster.restart(number)
         await cluster.ready()
-        await cluster[0].event.topic("order.placed").publish(2)
+        await cluster[0].events.topic("order.placed").publish(2)
         await cluster.wait_until(lambda: 2 in handled, within=cluster.settings.sync.ttl / 3)
 
     run_cluster(scenario, 3, services=lambda number: [mailer])
@@ -336,7 +338,7 @@ def test_consumers_and_workers_that_outlive_an_outage_resume_before_their_old_le
 
     async def deliver(cluster: Cluster) -> None:
         handled.clear()
-        await cluster[0].event.topic("order.placed", str).publish("event")
+        await cluster[0].events.topic("order.placed", str).publish("event")
         await cluster[0].tasks.enqueue(ship, "task")
         await cluster.wait_until(lambda: handled == {"event", "task"}, 3.0)
 
@@ -369,7 +371,7 @@ def test_partitions_of_a_lost_session_are_not_released_while_its_handler_is_runn
         await cluster.ready()
         cluster.start(1, client=True)
         await cluster.ready()
-        await cluster[0].event.topic("order.placed", int).publish(1)
+        await cluster[0].events.topic("order.placed", int).publish(1)
         await cluster.wait_until(lambda: len(activities) == 1, 3.0)
         await outlast_the_lease(cluster)
         await cluster.sleep(5.0)

@@ -135,7 +135,7 @@ def test_a_call_over_http_reaches_a_service_on_another_node(gateway: Gateway) ->
     # The handler sees the account, and its span belongs to the client's trace.
     parent = f"00-{TRACE}-00f067aa0ba902b7-01"
     assert call("shop.order", {}, traceparent=parent) == {"account": "ann"}
-    spans = gateway.node.trace.read(TRACE).spans
+    spans = gateway.node.traces.read(TRACE).spans
     assert {(span.kind, span.node) for span in spans} >= {("server", "a"), ("handler", "shop-1")}
 
 

@@ -237,7 +237,7 @@ def test_responses_match_the_documented_schema(
                 (found,) = get("/locks", is_local=True)
             assert (found["name"], found["node"]) == ("ledger", "shop-1")
 
-            node.event.topic("order.placed").publish({"total": 5}, key="o-1")
+            node.events.topic("order.placed").publish({"total": 5}, key="o-1")
             assert [each["name"] for each in get("/streams", is_local=True)["streams"]] == [
                 "order.placed"
             ]
@@ -286,7 +286,7 @@ def test_responses_match_the_documented_schema(
             targets = client.get("/microos/api/v1/prometheus/targets").json()
             unchecked.discard(validate(document, "/prometheus/targets", targets))
             assert targets == []
-            node.event.topic("order.cancelled").publish(5)
+            node.events.topic("order.cancelled").publish(5)
             (letter,) = eventually(lambda: get("/groups/refunds/dead-letters"), "it has failed")
             assert "the bank is closed" in letter["error"]
             assert get("/groups/refunds/failing") == []

@@ -35,7 +35,7 @@ from microos.http._authentication import (
     requires,
 )
 from microos.trace._web import AsgiTracingMiddleware
-from tests.http.django_project import configure_django
+from tests.integrations.django_project import configure_django
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 

@@ -118,11 +118,11 @@ def test_the_python_api_and_cloud_events_see_the_same_events(
 ) -> None:
     message = http.to_structured(cloud_event("7", {"total": 5}, subject="o-7"), JSON)
     assert client.post("/events", content=message.body, headers=message.headers).is_success
-    topic = node.event.topic("order.paid")
+    topic = node.events.topic("order.paid")
     values = [{"by": "card"}, b"\x01"]
     ids = topic.publish_many(values, keys=["o-7"] * 2, metadata={"Tenant-Id": "a"})
 
-    received = node.event.chain("o-7")[0]
+    received = node.events.chain("o-7")[0]
     assert (received.value, received.content_type) == ({"total": 5}, "")
     assert received.id == "https://shop.example/orders 7"
 
@@ -133,7 +133,7 @@ def test_the_python_api_and_cloud_events_see_the_same_events(
     paid = others[0]
     assert (paid.get_source(), paid.get_subject()) == ("/local/shop-1", "o-7")
     assert paid.get_extension("tenantid") == "a"
-    assert paid.get_extension("traceparent").split("-")[1] == node.event.chain("o-7")[1].trace
+    assert paid.get_extension("traceparent").split("-")[1] == node.events.chain("o-7")[1].trace
     assert read(client, key="o-7", after=others[1].get_extension("sequence")) == []
     assert len(read(client, key="o-7", since=paid.get_time().isoformat()[:-6] + "Z")) == 2
 
@@ -141,9 +141,9 @@ def test_the_python_api_and_cloud_events_see_the_same_events(
 def test_a_value_that_does_not_match_its_content_type_can_be_read(
     node: blocking.Node, client: TestClient
 ) -> None:
-    node.event.topic("note.sent").publish("{", key="n", content_type="application/json")
+    node.events.topic("note.sent").publish("{", key="n", content_type="application/json")
 
-    assert [event.value for event in node.event.chain("n")] == [b"{"]
+    assert [event.value for event in node.events.chain("n")] == [b"{"]
     (found,) = read(client, key="n")
     assert (found.get_data(), found.get_datacontenttype()) == (b"{", "application/json")
 
@@ -152,7 +152,7 @@ def test_a_value_that_does_not_match_its_content_type_can_be_read(
 def test_data_of_every_json_media_type_is_returned_as_json(
     node: blocking.Node, client: TestClient, kind: str
 ) -> None:
-    node.event.topic("model.sent").publish('{"a": true}', key=kind, content_type=kind)
+    node.events.topic("model.sent").publish('{"a": true}', key=kind, content_type=kind)
 
     (event,) = client.get("/events", params={"key": kind}).json()
 
@@ -163,7 +163,7 @@ def test_values_that_json_cannot_represent_do_not_hide_the_other_events(
     node: blocking.Node, client: TestClient
 ) -> None:
     values = [{None: 1, (1, b"\xff"): [{True: 2}]}, msgspec.msgpack.Ext(5, b"\xff"), 3]
-    node.event.topic("odd").publish_many(values, keys=["odd"] * 3)
+    node.events.topic("odd").publish_many(values, keys=["odd"] * 3)
 
     plain = [{"null": 1, '[1,"/w=="]': [{"true": 2}]}, [5, "/w=="], 3]
     assert [event["data"] for event in client.get("/events?key=odd").json()] == plain
@@ -175,7 +175,7 @@ def test_metadata_and_numbers_that_cloud_events_forbid_are_omitted(
     node: blocking.Node, client: TestClient
 ) -> None:
     metadata = {"-": "a", "data": "b", "source": "", "subject": "", "note": ""}
-    node.event.topic("unusual").publish([float("nan")], key="u", metadata=metadata)
+    node.events.topic("unusual").publish([float("nan")], key="u", metadata=metadata)
 
     (found,) = read(client, key="u")
 
@@ -272,7 +272,7 @@ def test_a_batch_that_is_rejected_halfway_is_reported_as_uncertain(
 def test_a_batch_fails_with_503_only_if_none_of_it_was_published(stored: int, status: int) -> None:
     node = Mock()
     outcomes = [*[None] * stored, microos.NoQuorumError("down")]
-    node.event.topic().publish_many = AsyncMock(side_effect=outcomes)
+    node.events.topic().publish_many = AsyncMock(side_effect=outcomes)
     batch = [{"specversion": "1.0", "id": "1", "source": "shop", "type": name} for name in "ab"]
     events = parse({"content-type": BATCH}, msgspec.json.encode(batch))
 
@@ -295,9 +295,9 @@ def test_a_write_needs_the_token_and_has_a_size_limit(client: TestClient) -> Non
 
 
 def test_new_events_can_be_followed_and_resumed(node: blocking.Node, client: TestClient) -> None:
-    topic = node.event.topic("parcel.sent")
+    topic = node.events.topic("parcel.sent")
     topic.publish("before")
-    node.event.topic("parcel.lost").publish("other topic")
+    node.events.topic("parcel.lost").publish("other topic")
 
     def follow(**arguments: Any) -> StreamReader:
         caller = HttpCaller.from_request(

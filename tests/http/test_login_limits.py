@@ -23,9 +23,9 @@ from microos import blocking
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import CLIENT_BURST, FAILURE_BURST
 from microos.http import AsgiAuthMiddleware, WsgiAuthMiddleware
-from microos.http.fastapi import NodeDep, install
-from microos.http.flask import Microos
-from tests.http.django_project import configure_django
+from microos.integrations.fastapi import NodeDep, install
+from microos.integrations.flask import Microos
+from tests.integrations.django_project import configure_django
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 

@@ -119,7 +119,7 @@ async def buy(node: Any, order: Order) -> None:
 
 async def announce(node: Any, order: Order) -> None:
     for topic in ("order.placed", "order.paid"):
-        await node.event.topic(topic, Order).publish(order, key=f"o-{order.number}")
+        await node.events.topic(topic, Order).publish(order, key=f"o-{order.number}")
 
 
 async def count_inventory(node: Any, _: Order) -> None:

@@ -86,7 +86,7 @@ def test_clients_produce_each_event_once(is_untrusted: bool) -> None:
         await cluster.sleep(2.0)
 
         found: dict[str, list[str]] = {name: [] for name in names.values()}
-        for event in await cluster[0].event.search("microos.**", limit=1000):
+        for event in await cluster[0].events.search("microos.**", limit=1000):
             node = event.value.get("by") or event.value.get("node")
             found.get(node, []).append(event.topic.rpartition(".")[2])
         assert found == {

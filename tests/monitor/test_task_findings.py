@@ -70,7 +70,7 @@ def test_a_failed_task_is_reported_until_it_has_been_dealt_with() -> None:
 
         await node.tasks.enqueue(send, id="failed")
         await assert_reported()
-        await node.event.discard(GROUP)
+        await node.events.discard(GROUP)
         assert await found(node) == []
 
         await node.tasks.get("failed").retry()
@@ -80,7 +80,7 @@ def test_a_failed_task_is_reported_until_it_has_been_dealt_with() -> None:
 
         held = await node.tasks.enqueue(stub, "an argument too many")
         await assert_reported()
-        await node.event.discard(GROUP)
+        await node.events.discard(GROUP)
         await assert_reported()
         await held.cancel()
         assert await found(node) == []
@@ -120,8 +120,8 @@ def test_tasks_that_cannot_be_published_are_reported() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        await node.event.retention(quotas={"mail": 1})
-        await node.event.topic("mail").publish("x" * 1000, delay=1.0)
+        await node.events.retention(quotas={"mail": 1})
+        await node.events.topic("mail").publish("x" * 1000, delay=1.0)
         await cluster.sleep(3.0)
         assert await found(node) == ["tasks_stalled"]
 

@@ -39,7 +39,7 @@ def test_a_new_cluster_continues_from_a_backup(seed: int) -> None:
         await cluster[1].auth.accounts.create(
             "ann", secret="correct horse", scopes=("microos:config:read",)
         )
-        topic = cluster[0].event.topic("order.placed", str)
+        topic = cluster[0].events.topic("order.placed", str)
         for number in range(30):
             await topic.publish("x" * 50_000 + str(number))
         history.extend(config.history("orders"))
@@ -62,7 +62,7 @@ def test_a_new_cluster_continues_from_a_backup(seed: int) -> None:
             assert node.config.paths() == ("orders",)
             assert list(node.config.history("orders")) == history
             assert [account.name for account in node.auth.accounts.list()] == ["ann"]
-        assert len(await cluster[0].event.search("order.placed", limit=100)) == 30
+        assert len(await cluster[0].events.search("order.placed", limit=100)) == 30
         assert await cluster[2].config.set("orders", 30) == 31
         assert await token_of(cluster, 0) > tokens[0]
 

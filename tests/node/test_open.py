@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import microos
-from microos._node.open import open_in_runtime
+from microos._startup.open import open_in_runtime
 from microos.trace import _export as export
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -98,7 +98,7 @@ def test_values_of_the_wrong_type_are_reported_to_the_application() -> None:
             for name, faults in (("limit", 1), ("limit@billing", 1), ("limit@other", 0)):
                 assert len(await node.config.check(name, "many")) == faults
             with pytest.raises(TypeError, match=r"topic 'order\.placed': expected int, got str"):
-                await node.event.topic("order.placed", int).publish("o-1")  # type: ignore[arg-type]
+                await node.events.topic("order.placed", int).publish("o-1")  # type: ignore[arg-type]
 
     trio.run(main)
 

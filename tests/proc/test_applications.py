@@ -53,7 +53,7 @@ def call(node, what):
 
 FASTAPI = """
 import fastapi, microos.http, stock
-from microos.http.fastapi import BlockingNodeDep, NodeDep, install
+from microos.integrations.fastapi import BlockingNodeDep, NodeDep, install
 
 app = fastapi.FastAPI()
 app.add_middleware(microos.http.AsgiAuthMiddleware)
@@ -74,7 +74,7 @@ async def denied(node: NodeDep):
 
 FLASK = """
 import flask, microos.http, stock
-from microos.http.flask import Microos
+from microos.integrations.flask import Microos
 
 app = flask.Flask(__name__)
 app.wsgi_app = microos.http.WsgiAuthMiddleware(app.wsgi_app)
@@ -112,15 +112,17 @@ settings.configure(
     SECRET_KEY="-",
     DEBUG_PROPAGATE_EXCEPTIONS=True,
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
-    CACHES={"default": {"BACKEND": "microos.http.django.MicroosCache"}},
-    SESSION_ENGINE="microos.http.django",
+    CACHES={"default": {"BACKEND": "microos.integrations.django.MicroosCache"}},
+    SESSION_ENGINE="microos.integrations.django",
     SESSION_MICROOS_DURABLE=True,
 )
 urlpatterns = [path("visit", visit)]
 app = microos.http.WsgiAuthMiddleware(get_wsgi_application())
 """
 
-GUNICORN = "gunicorn --workers 2 --preload --config python:microos.http.gunicorn --bind fd://{}"
+GUNICORN = (
+    "gunicorn --workers 2 --preload --config python:microos.integrations.gunicorn --bind fd://{}"
+)
 
 
 class Deployment:

@@ -117,7 +117,7 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
     settings = microos.Settings.local(cluster=CLUSTER, name="mailer-1")
     with blocking.open(mailer, settings=settings, seeds=[single_node.address]) as node:
         eventually(lambda: len(event("groups")[1]) == 2, "the group exists")
-        node.event.topic("number.sent").publish(str(1 << 70), content_type="application/json")
+        node.events.topic("number.sent").publish(str(1 << 70), content_type="application/json")
         assert str(1 << 70) in event("search number.sent")[1][0]
         event("publish mail.wanted --text hello")
         eventually(lambda: event("search mail.wanted.dlq")[1], "there is a dead letter")

@@ -53,9 +53,9 @@ def test_failed_events_are_listed_retried_and_skipped(run: Run, single_node: Pro
 
     with blocking.open(mailer, settings=SETTINGS, seeds=[single_node.address], client=True) as node:
         eventually(lambda: len(run("event groups")) == 2, "the groups exist")
-        node.event.topic("mail.insist").publish("ann")
+        node.events.topic("mail.insist").publish("ann")
         for name in broken:
-            node.event.topic("mail.once").publish(name)
+            node.events.topic("mail.once").publish(name)
 
         (poison,) = eventually(lambda: run("event failing insist"), "the event is failing")
         run(f"event skip insist {poison['id']} --yes")

@@ -30,7 +30,7 @@ with microos.blocking.open(seeds=[sys.argv[2]], client=True, settings=settings) 
     node.history._sample()  # It runs periodically.
     node.kv.bucket("counts").incr("visits")
     node.kv.bucket("plans", durable=True).put("ann", "free")
-    node.event.topic("order.placed").publish("o-1")
+    node.events.topic("order.placed").publish("o-1")
     node.publish("order.viewed", "o-1")
     with node.sync.lock("ledger"):
         node.auth, node.db

@@ -69,7 +69,7 @@ def start_reporting():
 SHOP = """
 import microos
 from fastapi import FastAPI
-from microos.http.fastapi import NodeDep, install
+from microos.integrations.fastapi import NodeDep, install
 from pydantic import BaseModel, PositiveInt
 
 stock = microos.Service("stock")

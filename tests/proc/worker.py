@@ -114,7 +114,7 @@ class Worker:
 
     async def listen(self, topic: str) -> bool:
         """Start collecting a topic's events."""
-        reader = self._node.event.topic(topic).subscribe()
+        reader = self._node.events.topic(topic).subscribe()
         await self._nursery.start(self._listen, reader)
         return True
 
@@ -130,7 +130,7 @@ class Worker:
 
     async def publish(self, topic: str, value: Any) -> str:
         """Publish a durable event."""
-        return await self._node.event.topic(topic).publish(value)
+        return await self._node.events.topic(topic).publish(value)
 
     async def put(self, key: str, value: int) -> int:
         return await self._node.kv.bucket("items", int).put(key, value)

@@ -100,7 +100,7 @@ class Users:
                 case "config":
                     await node.config.set("shop.limit", number)
                 case "event":
-                    await node.event.topic("order.placed", int).publish(number)
+                    await node.events.topic("order.placed", int).publish(number)
                     self.published.append(number)
         except MicroosError:
             self._outcome.failed[kind] += 1
@@ -172,5 +172,5 @@ async def check(cluster: Cluster, users: Users) -> None:
     carts = last.kv.bucket("carts", int)
     for key, value in users.written.items():
         assert await carts.get(key) == value, f"{key} is lost"
-    found = await last.event.search("order.placed", limit=len(users.published) + 100)
+    found = await last.events.search("order.placed", limit=len(users.published) + 100)
     assert {event.value for event in found} >= set(users.published), "events are lost"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from microos.service._remote import remote
+from microos._endpoints.remote import remote
 
 
 @dataclass(frozen=True)

@@ -10,12 +10,12 @@ from typing import Any, Protocol, TypeVar, TypeVarTuple
 from microos._base.clock import SystemClock
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
+from microos._endpoints.remote import contract_of
 from microos._execution.current_node import register_node, unregister_node
 from microos._execution.portal.proxy import SameLoopAdapter
 from microos._execution.scheduler import TrioScheduler
 from microos._security.access import Authorizer
 from microos.rpc.messages import HandlerResponse
-from microos.service._remote import contract_of
 from microos.service._service import Service
 from microos.service._serving import HandlerRunner, Middleware, serve_endpoints
 from microos.settings import RpcSettings

@@ -17,8 +17,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base.codec import encode
+from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos.errors import RejectedError, RemoteProtocolError
-from microos.service._endpoint import Endpoint, TypedContract
 from tests.service.contract import Order, Receipt
 
 

@@ -7,10 +7,10 @@ from typing import Any, assert_type, cast
 
 import pytest
 
+from microos._endpoints.remote import Remote, remote
 from microos._execution.current_node import current_node as untyped_current_node
 from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.service._current import current_call
-from microos.service._remote import Remote, remote
 from microos.service._service import Service
 from tests.service import contract
 from tests.service.contract import Order, Receipt

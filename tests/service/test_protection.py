@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from microos.service._protection import INITIAL_LIMIT, LIMIT_MIN, ConcurrencyLimiter
+from microos._endpoints.protection import INITIAL_LIMIT, LIMIT_MIN, ConcurrencyLimiter
 
 
 async def test_a_few_calls_with_too_little_time_do_not_reduce_the_limit() -> None:

@@ -13,12 +13,12 @@ from pydantic import BaseModel, SecretStr
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
+from microos._endpoints.protection import RateLimit, RateLimiter, key_function
+from microos._endpoints.types import HandlerParameter
 from microos._security.access import Authorizer, Identity
 from microos._telemetry.log_record import LogRecord
 from microos.errors import OverloadedError, UnauthorizedError
-from microos.service._protection import RateLimit, RateLimiter, key_function
 from microos.service._service import Service
-from microos.service._types import HandlerParameter
 from tests.service.nodes import Node, Sent
 
 

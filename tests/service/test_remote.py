@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from microos._endpoints.remote import contract_of, remote
 from microos._values import codec_of
 from microos.errors import RemoteProtocolError
-from microos.service._remote import contract_of, remote
 from microos.service._service import Service
 from tests.service.contract import Order, Receipt, charge
 from tests.service.nodes import Contract

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._admin.operations.service_statistics import signature_of
-from microos.service._endpoint import Endpoint
+from microos._endpoints.endpoint import Endpoint
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from microos import Event
+from microos._endpoints.remote import contract_of
 from microos.discovery._record import decode_record
-from microos.service._remote import contract_of
 from microos.service._service import Service, service_records
 from microos.sync._lock import Lease
 from tests.service.contract import Order, Receipt

@@ -11,7 +11,7 @@ from typing import assert_type
 
 import microos
 from microos import blocking
-from microos.service._stream import Stream
+from microos._endpoints.stream import Stream
 
 shop = microos.Service("shop")
 
@@ -86,7 +86,7 @@ async def right(node: microos.Node) -> None:
     async with node.subscribe("order.*", type=int) as messages:
         async for message in messages:
             assert_type(message.value, int)
-    async with node.event.topic("order.*", int).subscribe() as events:
+    async with node.events.topic("order.*", int).subscribe() as events:
         assert_type((await anext(events)).value, int)
 
 
@@ -124,7 +124,7 @@ async def wrong(node: microos.Node) -> None:
     await node.call(export, "a")  # type: ignore[misc]
     await node.call(find, 1)  # type: ignore[arg-type]
     await node.call(price, "a", "b")  # type: ignore[arg-type, call-arg]
-    await node.event.topic("order.placed", int).publish("five")  # type: ignore[arg-type]
+    await node.events.topic("order.placed", int).publish("five")  # type: ignore[arg-type]
     found: str = await node.call(left, "book", 1)  # type: ignore[arg-type, call-arg]
     del found
 
@@ -149,5 +149,5 @@ def wrong_in_threads(node: blocking.Node) -> None:
     node.call(find, 1)  # type: ignore[arg-type]
     node.call(search, 1, exact="yes")  # type: ignore[arg-type]
     node.with_options().call(search, 1, exakt=True)  # type: ignore[call-arg]
-    node.event.topic("order.placed", int).publish("five")  # type: ignore[arg-type]
+    node.events.topic("order.placed", int).publish("five")  # type: ignore[arg-type]
     node.kv.bucket("carts", int).put("ann", "x")  # type: ignore[arg-type]

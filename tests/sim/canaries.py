@@ -798,7 +798,7 @@ CANARIES = (
     Canary(
         name="lets-each-instance-accept-the-shared-rate",
         breaks="A rate limit for all instances together is not divided by their number.",
-        module="microos.service._protection",
+        module="microos._endpoints.protection",
         text="        interval = count / limit.rate\n",
         replacement="        interval = 1 / limit.rate\n",
         scenario="features",

@@ -14,7 +14,7 @@ import trio
 from microos._base.types import FencingToken, NodeId
 from microos._cluster.consensus.member.group import MemberGroup
 from microos._node.node import Node
-from microos._node.open import open_in_runtime
+from microos._startup.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos.errors import StorageError
 from microos.gossip.members import MemberState

@@ -93,7 +93,7 @@ class Shop:
         return [shop] if machine else []
 
     async def publish(self, what: str, key: str) -> None:
-        await self.cluster[0].event.topic("order", str).publish(what, key=key)
+        await self.cluster[0].events.topic("order", str).publish(what, key=key)
 
     async def start(self) -> None:
         """Let the old instance take every lease, and the new one wait for them."""
@@ -173,7 +173,7 @@ def test_an_attempt_that_a_shutdown_interrupts_is_not_counted(way: str) -> None:
         again = await shop.wait_for("slow event", NEW)
         assert again.attempt == 1
         assert again.began - shop.origin < (1.0 if way == "fails" else 0.5 + TTL) + PROMPTLY
-        assert await cluster[0].event.search("order.dlq") == []
+        assert await cluster[0].events.search("order.dlq") == []
 
     shop.cluster.run(scenario)
 
@@ -223,7 +223,7 @@ def test_a_hung_event_loop_loses_its_leases_when_they_expire() -> None:
         await cluster.stop(NEW)
         await cluster.sleep(3 * TTL)
         assert cluster[0].sync.leader_of("shop.lead") is None
-        assert not cluster[0].event._consumer_groups.machine.groups["shop"].consumers
+        assert not cluster[0].events._consumer_groups.machine.groups["shop"].consumers
         del shop.runs["leader", OLD]
         shop.application.resume()
         await shop.wait_for("leader", OLD)

@@ -70,13 +70,13 @@ async def test_delays_can_be_skipped_on_any_voter(nodes: testing.Cluster) -> Non
     with nodes.as_operator():
         late = await node.tasks.enqueue(send, 1, at=datetime(2100, 1, 1, tzinfo=UTC))
         early = await node.tasks.enqueue(send, 2, delay=3600)
-        await node.event.topic("reminder").publish("call Ann", delay=3600)
+        await node.events.topic("reminder").publish("call Ann", delay=3600)
 
     assert await testing.skip_delays(node) == [early.id, late.id]
 
     with nodes.as_operator():
         assert [await late.result(timeout=5.0), await early.result(timeout=5.0)] == [1, 2]
-        assert [event.value for event in await node.event.search("reminder")] == ["call Ann"]
+        assert [event.value for event in await node.events.search("reminder")] == ["call Ann"]
 
 
 @testing.cluster(1, mailer)

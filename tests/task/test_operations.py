@@ -40,7 +40,7 @@ def test_an_operator_finds_retries_and_cancels_tasks() -> None:
 
         failed = await node.tasks.enqueue(send, 1 << 60, id="failed")
         await node.tasks.enqueue(send, 2, id="later", delay=3600)
-        await node.event.topic("reminder").publish(1, delay=3600)
+        await node.events.topic("reminder").publish(1, delay=3600)
         await cluster.sleep(3.0)
 
         assert [task["id"] for task in await run("list")] == ["later", "failed"]

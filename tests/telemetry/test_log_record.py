@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos._base.types import Address, BootId, NodeId, Revision
-from microos._node.open import _make_observer
+from microos._startup.open import _make_observer
 from microos._telemetry.log_record import NAMES_MAX, log_event, record_of
 from microos.gossip.diagnostics import GossipStalled, MemberDied, MemberJoined, MemberReaped
 from microos.raft.diagnostics import ConfigurationChanged

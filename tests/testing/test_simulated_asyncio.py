@@ -46,7 +46,7 @@ async def place(order: Order) -> int:
         before = await sold.get("all") or 0
         await asyncio.sleep(0.5)
         await sold.put("all", before + order.count)
-    await node.event.topic("order.placed").publish(order)
+    await node.events.topic("order.placed").publish(order)
     return await asyncio.to_thread(lambda: cost.result() * order.count)
 
 

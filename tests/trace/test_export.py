@@ -225,7 +225,7 @@ def failed_order(**urls: str) -> None:
         with microos.span("checkout", number=7) as span, pytest.raises(microos.RemoteError):
             span.event("begun")
             node.call(order, "lamp")
-        eventually(lambda: node.trace.search(text="checkout").traces[0].spans, "it is stored")
+        eventually(lambda: node.traces.search(text="checkout").traces[0].spans, "it is stored")
 
 
 @pytest.mark.proc
@@ -296,7 +296,7 @@ def test_opentelemetry_spans_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> 
             with microos.span("checkout") as span, tracer.start_as_current_span("SELECT"):
                 node.call(order, "book")
             assert get_current_span() is outer
-        trace = node.trace.read(span._trace.id.hex())
+        trace = node.traces.read(span._trace.id.hex())
 
     names = {span.id: span.name for span in trace.spans}
     assert [(span.kind, span.name, names.get(span.parent)) for span in trace.spans] == [

@@ -24,7 +24,7 @@ UNSAMPLED = Settings.local(trace={"sample": 0.0})
 
 
 async def search(cluster: Cluster, **filters: Any) -> list[str]:
-    found = await cluster[0].trace.search(**filters)
+    found = await cluster[0].traces.search(**filters)
     return [f"{trace.name} {trace.status}" for trace in found.traces]
 
 
@@ -57,7 +57,7 @@ def test_each_filter_matches_any_span_before_the_limit_applies(rate: int) -> Non
             with suppress(RejectedError):
                 await cluster[0].call(reject)
         await trio.sleep(4.0)
-        trace = await cluster[0].trace.read(span._trace.id.hex())
+        trace = await cluster[0].traces.read(span._trace.id.hex())
         if rate:
             for node in cluster.nodes:
                 node._kernel.telemetry.recorder.forget(trace.id)
@@ -102,8 +102,8 @@ def test_a_call_that_succeeds_on_another_instance_has_not_failed(delay: float) -
             assert await search(cluster, failed=True) == []
             await trio.sleep(4.0)
 
-        (found,) = (await cluster[0].trace.search(text="balance")).traces
-        rows = span_tree((await cluster[0].trace.read(found.id)).spans)
+        (found,) = (await cluster[0].traces.search(text="balance")).traces
+        rows = span_tree((await cluster[0].traces.read(found.id)).spans)
         first = "cancelled" if delay else "retried"
         assert [row.status for row in rows] == ["ok", first, first, "ok", "ok"]
 
@@ -125,7 +125,7 @@ def test_event_handlers_that_fail_long_after_the_request_are_found() -> None:
         payloads = {"raises": 0, "hangs": 1, "malformed": "one"}
         for id, payload in payloads.items():
             with cluster[0]._kernel.telemetry.recorder.span("span", f"order {payload}"):
-                await cluster[0].event.topic("order.placed").publish(payload, id=id)
+                await cluster[0].events.topic("order.placed").publish(payload, id=id)
         await trio.sleep(20.0)
         since = cluster[0]._kernel.runtime.clock.wall() - 1.0
         cluster.start(2)
@@ -135,9 +135,9 @@ def test_event_handlers_that_fail_long_after_the_request_are_found() -> None:
         for id, payload in payloads.items():
             found = await search(cluster, failed=True, text=f"event_id={id}", since=since)
             assert found == [f"order {payload} failed"]
-        (trace,) = (await cluster[1].trace.search(service="mail", text="raises")).traces
+        (trace,) = (await cluster[1].traces.search(service="mail", text="raises")).traces
         assert "no address" in trace.error
-        spans = (await cluster[1].trace.read(trace.id)).spans
+        spans = (await cluster[1].traces.read(trace.id)).spans
         assert any("in send\n" in span.traceback for span in spans)
 
     run_cluster(scenario, 3, services=lambda n: [mail] * (n == 2), settings=UNSAMPLED)
@@ -161,10 +161,10 @@ def test_tracebacks_survive_the_shutdown_of_the_node_that_should_store_them(dela
         await cluster.stop(2)
         await trio.sleep(4.0)
 
-        found = (await cluster[0].trace.search(failed=True, text="acquirer")).traces
+        found = (await cluster[0].traces.search(failed=True, text="acquirer")).traces
         assert len(found) == 10
         for trace in found:
-            spans = (await cluster[1].trace.read(trace.id)).spans
+            spans = (await cluster[1].traces.read(trace.id)).spans
             assert any("in charge\n" in span.traceback for span in spans)
 
     run_cluster(scenario, 3, services=lambda n: [bank] * (n == 2), settings=UNSAMPLED)

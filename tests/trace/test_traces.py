@@ -1,4 +1,4 @@
-"""`node.trace` in simulated clusters."""
+"""`node.traces` in simulated clusters."""
 
 from __future__ import annotations
 
@@ -60,15 +60,15 @@ def test_a_failed_trace_is_complete_even_if_any_node_dies() -> None:
         with pytest.raises(RemoteError):
             await cluster[3].call(shop.order, "bob")
         await trio.sleep(4.0)
-        (found,) = (await cluster[4].trace.search(failed=True, text="order")).traces
-        before = await cluster[4].trace.read(found.id)
+        (found,) = (await cluster[4].traces.search(failed=True, text="order")).traces
+        before = await cluster[4].traces.read(found.id)
         assert set(found.services) == {"shop", "cart", "stock"}
         assert "there is no lamp" in found.error
         assert len(before.spans) == found.spans
 
         name = cluster[2].name
         cluster.crash(2)
-        after = await cluster[4].trace.read(found.id)
+        after = await cluster[4].traces.read(found.id)
 
         assert after.spans == before.spans
         assert after.missing == (name,)
@@ -97,14 +97,14 @@ def test_other_traces_are_neither_stored_nor_exported() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for node in cluster.nodes:
-            node.trace._exporters = [exported]  # type: ignore[list-item]
+            node.traces._exporters = [exported]  # type: ignore[list-item]
         await cluster[3].call(shop.order, "ann")
-        (before,) = (await cluster[4].trace.search(text="order")).traces
+        (before,) = (await cluster[4].traces.search(text="order")).traces
         await trio.sleep(4.0)
         cluster.crash(3)
 
         assert before.spans == 0
-        (rest,) = (await cluster[4].trace.search(text="order")).traces
+        (rest,) = (await cluster[4].traces.search(text="order")).traces
         assert (rest.node, rest.spans) == (cluster[0].name, 0)  # Only in the callees' memory.
         assert exported.spans == []
 
@@ -140,7 +140,7 @@ def test_each_operation_is_a_span_and_is_counted() -> None:
             await node.config.set("limits", 7)
             async with node.sync.lock("nightly"):
                 await node.kv.bucket("carts", int).put("ann", 1)
-        trace = await cluster[2].trace.read(span._trace.id.hex())
+        trace = await cluster[2].traces.read(span._trace.id.hex())
 
         found = {f"{span.kind} {span.name}": span.error.partition(":")[0] for span in trace.spans}
         assert found == {
@@ -187,10 +187,10 @@ def test_callers_never_wait_while_traces_cannot_be_stored() -> None:
         await trio.sleep(10.0)
         cluster.heal()
         await trio.sleep(20.0)
-        found = (await cluster[3].trace.search(text="order")).traces
+        found = (await cluster[3].traces.search(text="order")).traces
         assert [trace.name for trace in found] == ["shop.order"] * 2
         cluster.crash(0)
-        stored = (await cluster[3].trace.search(text="order")).traces
+        stored = (await cluster[3].traces.search(text="order")).traces
         assert stored == found
 
     run_cluster(scenario, 5, seed=64, services=shop, settings=settings)
@@ -210,7 +210,7 @@ def test_search_selects_and_returns_the_newest_first() -> None:
         await trio.sleep(3.0)
 
         async def took(**query: Any) -> list[float]:
-            found = (await cluster[2].trace.search(text="wait", **query)).traces
+            found = (await cluster[2].traces.search(text="wait", **query)).traces
             return [round(trace.duration, 1) for trace in found]
 
         assert await took() == [0.4, 0.3, 2.0, 0.1]
@@ -218,19 +218,19 @@ def test_search_selects_and_returns_the_newest_first() -> None:
         assert await took(slower=0.35) == [0.4, 2.0]
         assert await took(service="shop", failed=True) == []
         assert await took(service="shpo") == []
-        second = (await cluster[2].trace.search(text="wait", limit=2)).traces[1]
+        second = (await cluster[2].traces.search(text="wait", limit=2)).traces[1]
         assert await took(until=second.time) == [0.3, 2.0, 0.1]
         assert await took(since=second.time) == [0.4, 0.3]
         with pytest.raises(ValueError, match="limit must be between 1 and 200, got 0"):
-            await cluster[2].trace.search(limit=0)
+            await cluster[2].traces.search(limit=0)
         with pytest.raises(ValueError, match="expected a trace ID of 32 hex digits"):
-            await cluster[2].trace.read("12")
+            await cluster[2].traces.read("12")
 
-        (slow,) = (await cluster[2].trace.search(slower=1.0)).traces
+        (slow,) = (await cluster[2].traces.search(slower=1.0)).traces
         assert slow.spans == 3
-        await cluster[2].trace.delete(slow.id)
+        await cluster[2].traces.delete(slow.id)
         assert await took() == [0.4, 0.3, 0.1]
-        assert (await cluster[1].trace.read(slow.id)).spans == []
+        assert (await cluster[1].traces.read(slow.id)).spans == []
 
     run_cluster(scenario, 3, seed=65, services=lambda number: [service] if number == 0 else [])
 
@@ -248,7 +248,7 @@ def test_the_spans_of_a_node_that_stops_are_stored() -> None:
         await cluster.stop(3)
         await trio.sleep(4.0)
 
-        found = (await cluster[4].trace.search(text="job")).traces
+        found = (await cluster[4].traces.search(text="job")).traces
         assert [(trace.name, trace.spans) for trace in found] == [("job eve", 17), ("job ann", 17)]
 
     run_cluster(scenario, 5, seed=66, services=shop, settings=settings)
@@ -264,13 +264,13 @@ def test_a_stopping_node_hands_over_traces_in_two_ways_concurrently() -> None:
             with cluster[0]._kernel.telemetry.recorder.span("span", f"job {number}"):
                 pass
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(cluster[0].trace._leave)
+            nursery.start_soon(cluster[0].traces._leave)
             await cluster.sleep(0.0001)  # The primary hasn't responded yet.
-            cluster[0].trace._outbox.send()
+            cluster[0].traces._outbox.send()
         await trio.sleep(4.0)
         cluster.crash(0)  # It holds the traces in memory too.
 
-        found = (await cluster[1].trace.search(text="job")).traces
+        found = (await cluster[1].traces.search(text="job")).traces
         assert {trace.name for trace in found} == {f"job {number}" for number in range(5)}
 
     run_cluster(scenario, 3, seed=67, settings=settings)
@@ -292,8 +292,8 @@ def test_stored_traces_are_found_after_a_rolling_restart() -> None:
             await cluster[number].wait_ready()
             await trio.sleep(3.0)
 
-        (found,) = (await cluster[4].trace.search(failed=True, text="order")).traces
-        assert len((await cluster[4].trace.read(found.id)).spans) == found.spans
+        (found,) = (await cluster[4].traces.search(failed=True, text="order")).traces
+        assert len((await cluster[4].traces.read(found.id)).spans) == found.spans
 
     run_cluster(scenario, 5, seed=70, services=shop)
 
@@ -313,7 +313,7 @@ def test_a_long_running_trace_is_stored_while_in_progress() -> None:
             await trio.sleep(0.2)
         cluster.crash(0)
 
-        assert len((await cluster[4].trace.read(worker._trace.id.hex())).spans) > 45
+        assert len((await cluster[4].traces.read(worker._trace.id.hex())).spans) > 45
 
     run_cluster(scenario, 5, seed=71, services=shop)
 
@@ -346,9 +346,9 @@ def test_expired_traces_are_not_found() -> None:
         await cluster[3].call(shop.order, "ann")
         await trio.sleep(4.0)
         cluster.crash(3)
-        assert len((await cluster[4].trace.search(text="order")).traces) == 1
+        assert len((await cluster[4].traces.search(text="order")).traces) == 1
         await trio.sleep(20.0)
-        assert (await cluster[4].trace.search(text="order")).traces == []
+        assert (await cluster[4].traces.search(text="order")).traces == []
 
     run_cluster(scenario, 5, seed=68, services=shop, settings=settings)
 
@@ -365,12 +365,12 @@ def test_a_request_that_succeeds_after_a_failed_attempt_has_not_failed() -> None
             await cluster[0].call(AGAIN, number)
         await trio.sleep(4.0)
 
-        traces = (await cluster[2].trace.search(text="again")).traces
+        traces = (await cluster[2].traces.search(text="again")).traces
         tried = [trace for trace in traces if trace.spans]  # A failed attempt is worth storing.
         assert len(traces) == 8
         assert 0 < len(tried) < 8
-        assert (await cluster[2].trace.search(text="again", failed=True)).traces == []
-        spans = (await cluster[2].trace.read(tried[0].id)).spans
+        assert (await cluster[2].traces.search(text="again", failed=True)).traces == []
+        spans = (await cluster[2].traces.read(tried[0].id)).spans
         attempts = [bool(span.error) for span in spans if span.kind == "attempt"]
         assert attempts == [True, False]
 

@@ -152,7 +152,7 @@ def test_a_trace_that_is_stored_during_shutdown_is_exported(zipkin: Zipkin) -> N
     settings = microos.Settings.local(trace={"zipkin": f"{zipkin.url}/api/v2/spans"})
     with blocking.open(settings=settings) as node:
         inner = handle_of(node)
-        (exporter,) = inner.trace._exporters
+        (exporter,) = inner.traces._exporters
         inner._kernel.shutdown.on_leave(store)
 
     eventually(lambda: spans_of(zipkin, trace(99)[0].trace), "Zipkin has the trace")

@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
 
 import microos
+from microos._endpoints.remote import contract_of
 from microos._values import UNTYPED, InvalidValueError, codec_of
-from microos.service._remote import contract_of
 from tests.values.supported import SUPPORTED, Box, Card, Cash, Color, Patch, Score, described
 
 SECRET = "hunter2-secret"

@@ -55,7 +55,7 @@ def test_a_value_round_trips(
     value, key = data.draw(values), str(next(numbers))
     bucket = client.kv.bucket(name, hint)
     table = client.db.table(name, hint, database="shop")
-    topic = client.event.topic(f"{name}.n{key}", hint)
+    topic = client.events.topic(f"{name}.n{key}", hint)
     config = client.config.value(name, hint)
     loads = []
 

@@ -7,7 +7,7 @@ from pydantic import BaseModel, Field
 
 from microos.auth import Identity
 from microos.http import requires
-from microos.http.fastapi import NodeDep, install
+from microos.integrations.fastapi import NodeDep, install
 from shop import orders, stock
 from shop.models import Cart, Order, Product
 

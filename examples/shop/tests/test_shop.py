@@ -114,7 +114,7 @@ def test_an_order_is_confirmed_now_and_reviewed_later(
     first, second = microos_nodes(2, mail.service, settings=settings)
     order = Order(item="book", customer="ann", total_cents=5, placed=datetime.now(UTC))
 
-    first.event.topic("order.placed", Order).publish(order)
+    first.events.topic("order.placed", Order).publish(order)
 
     review = eventually(
         second.tasks.get(f"review-{order.id}").status, "the review mail is enqueued"

@@ -19,8 +19,8 @@ from microos._security.access import current_identity
 from microos.errors import RejectedError, UncertainError
 
 if TYPE_CHECKING:
+    from microos._endpoints.stream import Stream
     from microos._node.node import Node
-    from microos.service._stream import Stream
 
 ITEMS_MAX = 1000
 
@@ -46,8 +46,8 @@ async def call(
     caller: AdminCaller,
 ) -> CallOutcome:
     """Call an endpoint, propagating the caller's account, trace context and deadline."""
+    from microos._endpoints.stream import Stream
     from microos._telemetry.span_recorder import SERVER, current_span, span
-    from microos.service._stream import Stream
 
     positional, keywords = (arguments, {}) if isinstance(arguments, list) else ([], arguments)
     started, account = caller.clock.now(), current_identity()

@@ -250,7 +250,7 @@ async def _latest_events(node: Node) -> list[EventNotice]:
     if not node._kernel.access.has_scope("event.search", "microos:event:read"):
         return []
     notices = []
-    for event in await node.event.search("microos.**", limit=8, reverse=True):
+    for event in await node.events.search("microos.**", limit=8, reverse=True):
         kind, value = event.topic.removeprefix("microos."), event.value
         if kind in EVENT_MESSAGES:
             message, href = EVENT_MESSAGES[kind]

@@ -175,7 +175,7 @@ async def publish(
         microos event publish order.placed '{"total": 995}' --key o-1
     """
     return EventPublished(
-        await node.event.topic(topic).publish(value, key=key, id=id, timeout=timeout)
+        await node.events.topic(topic).publish(value, key=key, id=id, timeout=timeout)
     )
 
 
@@ -229,7 +229,7 @@ async def tail(
         microos event tail 'order.*'
         microos event tail --since 10m --json
     """
-    async with node.event.topic(topic).subscribe(since=since, after=after) as events:
+    async with node.events.topic(topic).subscribe(since=since, after=after) as events:
         await caller.confirm_start()
         async for event in events:
             if key in ("", event.key):
@@ -272,7 +272,7 @@ async def search(
         microos event search --key o-1
         microos event search order.placed.dlq --reverse
     """
-    for event in await node.event.search(
+    for event in await node.events.search(
         topic,
         key=key,
         origin=origin,
@@ -301,7 +301,7 @@ async def groups(node: Node) -> list[microos.event.GroupInfo]:
     Example:
         microos event groups
     """
-    return await node.event.groups()
+    return await node.events.groups()
 
 
 def _show_failures(failures: Any, _: Arguments) -> Output:
@@ -365,7 +365,7 @@ async def failing(
     Example:
         microos event failing mailer
     """
-    return [_listed(each) for each in await node.event.failing(group, limit=limit)]
+    return [_listed(each) for each in await node.events.failing(group, limit=limit)]
 
 
 @operation(
@@ -388,7 +388,7 @@ async def dead_letters(
     Example:
         microos event dead-letters mailer
     """
-    return [_listed(each) for each in await node.event.dead_letters(group, limit=limit)]
+    return [_listed(each) for each in await node.events.dead_letters(group, limit=limit)]
 
 
 def _show_resolved(outcome: str) -> Callable[[Any, Arguments], Output]:
@@ -413,7 +413,7 @@ async def retry(node: Node, group: GroupName, id: FailureId, *, timeout: float) 
         microos event retry mailer 1002a
         microos event retry --topic order.placed
     """
-    return FailureResolved(id, await node.event.retry_one(group, id, timeout=timeout))
+    return FailureResolved(id, await node.events.retry_one(group, id, timeout=timeout))
 
 
 @operation(
@@ -440,7 +440,7 @@ async def skip(
         microos event skip mailer 1002a --yes
         microos event skip mailer 1002a --dead-letter
     """
-    changed = await node.event.skip(group, id, dead_letter=dead_letter, timeout=timeout)
+    changed = await node.events.skip(group, id, dead_letter=dead_letter, timeout=timeout)
     return FailureResolved(id, changed)
 
 
@@ -460,7 +460,7 @@ async def discard(node: Node, group: GroupName, *, timeout: float) -> DeadLetter
     Example:
         microos event discard mailer --yes
     """
-    return DeadLettersDiscarded(await node.event.discard(group, timeout=timeout))
+    return DeadLettersDiscarded(await node.events.discard(group, timeout=timeout))
 
 
 @view(
@@ -472,7 +472,7 @@ async def discard(node: Node, group: GroupName, *, timeout: float) -> DeadLetter
 )
 async def retry_topic(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersRetried:
     """Republish a topic's dead letters, each to the consumer group that failed to handle it."""
-    return DeadLettersRetried(await node.event.retry(topic, timeout=timeout))
+    return DeadLettersRetried(await node.events.retry(topic, timeout=timeout))
 
 
 @operation(
@@ -496,7 +496,7 @@ async def delete_group(
     Example:
         microos event delete-group mailer
     """
-    await node.event.delete_group(group, timeout=timeout)
+    await node.events.delete_group(group, timeout=timeout)
     return GroupDeleted(group)
 
 
@@ -539,7 +539,7 @@ async def set_retention(
         microos event retention --max-age 48h --size 2GB
         microos event retention --quota sensor.read=500MB
     """
-    retention = await node.event.retention(
+    retention = await node.events.retention(
         seconds=seconds, size=size, quotas=quotas, timeout=timeout
     )
     return project(RetentionPolicy, retention)
@@ -573,7 +573,7 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
         parent = {"traceparent": trace, "tracestate": run[0].metadata.get("tracestate", "")}
         try:
             with span("cloudevents", parent=parent if trace else caller.headers):
-                await node.event.topic(topic).publish_many(
+                await node.events.topic(topic).publish_many(
                     [event.value for event in run],
                     keys=[event.key for event in run],
                     ids=[event.id for event in run],
@@ -618,8 +618,8 @@ async def list_topics(node: Node) -> TopicList:
     """Return the topics of the most recent events, with their consumer groups."""
     from microos.event._chunk import EventFilter
 
-    newest = await node.event.search(limit=limits.EVENT_BATCH_SIZE, reverse=True)
-    groups = [(EventFilter(group.patterns), group) for group in await node.event.groups()]
+    newest = await node.events.search(limit=limits.EVENT_BATCH_SIZE, reverse=True)
+    groups = [(EventFilter(group.patterns), group) for group in await node.events.groups()]
     topics: dict[str, TopicSummary] = {}
     for event in newest:
         if event.topic not in topics:

@@ -70,7 +70,7 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
     from microos.event._topic import TASK_PREFIX, may_see
     from microos.metrics._traffic import application_of
 
-    events, topics = cluster.node.event, dict[str, TopicFlow]()
+    events, topics = cluster.node.events, dict[str, TopicFlow]()
     if not caller.access.has_scope("event.search", "microos:event:read"):
         return [], ""
 

@@ -259,8 +259,8 @@ async def call(
         microos call payments.charge '"o-1"' '"4711"' 995 --timeout 2s
         microos call orders.place '{"item": "book", "count": 1}' '"ann"'
     """
+    from microos._endpoints.stream import Stream
     from microos.router._selection import select
-    from microos.service._stream import Stream
 
     only = select(on, version, labels, fallback)
     called = node._call_json(

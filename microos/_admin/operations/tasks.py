@@ -158,7 +158,7 @@ async def _audit(
     task = (await node._task_inspector.read_task(id, timeout)).record
     if task and (task.is_cancellable if action == "cancel task" else task.state == "failed"):
         node._kernel.access.require("task.write", task.name)
-        by = node.event._failures._operator()
+        by = node.events._failures._operator()
         command = AuditTaskAction(TASK_PREFIX + task.name, action, id, by)
         await node._kernel.log.execute(GroupMachine, command, timeout=timeout)
 

@@ -274,7 +274,7 @@ async def search_traces(
     """
     # Any other name is passed on, because the traces of a node outlive it.
     on = next((member.name for member in node.members() if member.node_id == on), on)
-    return await node.trace.search(
+    return await node.traces.search(
         service=service,
         node=on,
         text=text,
@@ -354,7 +354,7 @@ async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float
 
     if PREFIX.fullmatch(id):  # The prefix didn't match any known trace ID.
         return TraceTree(id, [], ())
-    trace = await node.trace.read(id, timeout=timeout / 2)
+    trace = await node.traces.read(id, timeout=timeout / 2)
     rows = span_tree(trace.spans)
     cause = find_cause(rows)
     return TraceTree(trace.id, rows, trace.missing, "" if cause is None else cause.id)

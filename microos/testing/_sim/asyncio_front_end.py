@@ -14,11 +14,11 @@ from typing import Any
 
 import trio
 
+from microos._endpoints.remote import Caller
 from microos._execution.handle import context_for_node
 from microos._execution.portal.event_loop import AsyncioFrontEnd
 from microos._execution.portal.portal import Item, Portal, PortalRequest
 from microos._node.node import Node
-from microos.service._remote import Caller
 from microos.testing._sim.asyncio_loop import VirtualTimeLoop, owner
 from microos.testing._sim.cluster import Cluster
 from microos.testing._sim.gate import Gate

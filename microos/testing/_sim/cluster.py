@@ -17,7 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from microos._node.node import AdapterFactory, Node, same_loop_adapter
-from microos._node.open import open_in_runtime
+from microos._startup.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.log_record import kind_of
 from microos.service._service import Service

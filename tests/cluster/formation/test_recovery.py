@@ -17,7 +17,7 @@ from microos._cluster.formation import recovery
 from microos._cluster.formation.recovery import RecoveryReport
 from microos._cluster.membership.driver import MEMBER_FILE_INTERVAL
 from microos._cluster.membership.ring_ownership import OwnershipMachine
-from microos._node.recover import recover_in_runtime
+from microos._startup.recover import recover_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos._storage.wal import WriteAheadLog
 from microos.auth._machine import AuthMachine

@@ -71,7 +71,7 @@ def test_a_client_whose_cluster_is_down_closes_within_a_second(
         client = cluster[3]
         await client.metrics.cluster("microos_events")
         async with client.sync.lock("outer"), client.sync.lock("inner"):
-            await client.event.topic("order.placed").publish(1)
+            await client.events.topic("order.placed").publish(1)
             await client.kv.bucket("carts", int).put("ann", 1)
             if end == "stopped":
                 await stop_together(cluster, range(3))
@@ -120,7 +120,7 @@ def test_idle_processes_that_stop_together_exit_within_two_seconds(
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster, kinds)
-        await cluster[0].event.topic("order.placed").publish(1)
+        await cluster[0].events.topic("order.placed").publish(1)
         await cluster[0].kv.bucket("carts", int).put("ann", 1)
         await cluster.sleep(1.0)
         order = list(range(len(kinds)))

@@ -109,7 +109,7 @@ async def persistently(*steps: Callable[[], Awaitable[object]]) -> None:
 
 async def load(node: microos.Node) -> None:
     """Call the services, publish events and log lines, until the node stops."""
-    topic = node.event.topic("order.placed")
+    topic = node.events.topic("order.placed")
     for number in count():
         try:
             await node.call(place, "book" if number % 9 else "notebooks!", number % 7 + 1)

@@ -351,7 +351,7 @@ def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(
         blocking.open(refunds, settings=settings, seeds=[node.address], client=True),
         opened(console.browser, f"{console.url}#token={token}") as page,
     ):
-        node.event.topic("refund.requested").publish(
+        node.events.topic("refund.requested").publish(
             {"id": 2**60 + 1, "note": shop_program.HOSTILE}, key="r-1"
         )
         expect(page.locator(".map a.warn[aria-label*='consumed by refunds']")).to_be_visible()
@@ -377,14 +377,14 @@ def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(
         expect(dead).to_contain_text("None.")
         expect(failing).to_contain_text("None.")
 
-        node.event.topic("refund.requested").publish_many([{}, {}], keys=["r-2", "r-3"])
+        node.events.topic("refund.requested").publish_many([{}, {}], keys=["r-2", "r-3"])
         expect(failing.get_by_role("button", name="Skip")).to_have_count(2)
-        for failure in node.event.failing("refunds"):
-            node.event.skip("refunds", failure.id, dead_letter=True)
+        for failure in node.events.failing("refunds"):
+            node.events.skip("refunds", failure.id, dead_letter=True)
         dead.get_by_role("button", name="Discard all").click()
         page.get_by_role("button", name="Discard dead letters").click()
         expect(dead).to_contain_text("Dead letters discarded: 2.")
-    node.event.delete_group("refunds")
+    node.events.delete_group("refunds")
 
 
 def test_a_large_cluster_is_readable(console: Console) -> None:

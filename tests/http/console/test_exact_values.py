@@ -117,7 +117,7 @@ def test_values_are_shown_and_sent_exactly(console: tuple[Any, Page], tmp_path: 
     node.kv.bucket("numbers").put("float", 1.0)
     node.db.serve("shop", f"sqlite:///{tmp_path}/shop.db")
     node.db.table("rows", dict[str, Any], database="shop").put("a", value)
-    node.event.topic("numbers").publish(value)
+    node.events.topic("numbers").publish(value)
     message = StructuredMessage("booked", {"account": BIG, "rate": 1.0})
     recent.add(logging.makeLogRecord({"msg": message, "levelno": 30, "levelname": "WARNING"}))
     for view, text in {

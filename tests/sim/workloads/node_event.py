@@ -1,6 +1,6 @@
 """The durable event workload of the `node` layer: a publisher and a consumer per process.
 
-It uses the public API, `node.event` and `Service.on(durable=True)`. Finally each node reads back
+It uses the public API, `node.events` and `Service.on(durable=True)`. Finally each node reads back
 all events, which exercises writing and reading chunk files and fetching them from other nodes.
 """
 
@@ -107,9 +107,9 @@ class EventUsers:
 
     async def run(self, node: Node) -> None:
         """Publish until `stop_ns`, then read all events."""
-        events, topic = self._events, node.event.topic(TOPIC, Order)
+        events, topic = self._events, node.events.topic(TOPIC, Order)
         await self._repeat(
-            lambda: node.event.retention(seconds=events.keep_seconds, size=events.keep_bytes)
+            lambda: node.events.retention(seconds=events.keep_seconds, size=events.keep_bytes)
         )
         for number in count():
             think_ns = exponential(self._chance.getrandbits(64), events.think_ns)
@@ -128,7 +128,7 @@ class EventUsers:
         await self._sleep(1.0)
         expected = self._checker.kept(PATTERN)
         await self._sleep(1.0)
-        found = {event.position for event in await node.event.search(PATTERN, limit=READ_ALL)}
+        found = {event.position for event in await node.events.search(PATTERN, limit=READ_ALL)}
         self._checker.readable(node.name, (expected & self._checker.kept(PATTERN)) - found)
 
     async def _repeat(self, act: Callable[[], Awaitable[object]]) -> None:
@@ -146,7 +146,7 @@ class EventUsers:
 
 def _session_of(node: Node, key: int) -> NodeSession | None:
     """Return the session of this node that owns the partition of a key."""
-    partition = node.event._consumer_groups.machine.groups[GROUP].partitions[key % PARTITIONS]
+    partition = node.events._consumer_groups.machine.groups[GROUP].partitions[key % PARTITIONS]
     group = node._kernel.log.group
     if partition.owner is None or group is None:
         return None

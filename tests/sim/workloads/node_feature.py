@@ -30,13 +30,13 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._endpoints.remote import remote
 from microos._execution.current_node import current_node
 from microos._node.node import Node
 from microos.config._messages import DocumentChanged
 from microos.discovery._discovery import Instance
 from microos.errors import MicroosError
 from microos.kv._cached import cached
-from microos.service._remote import remote
 from microos.service._service import Service
 from microos.sync._lock import Lease
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential

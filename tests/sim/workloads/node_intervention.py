@@ -40,7 +40,7 @@ async def _evict(node: Node, chance: Random) -> None:
 
 
 async def _resolve(node: Node, chance: Random) -> None:
-    events, dice = node.event, chance.randrange(10)
+    events, dice = node.events, chance.randrange(10)
     if dice == 0:
         await events.retry(TOPIC)
     elif dice == 1:

@@ -17,11 +17,11 @@ from itertools import count
 
 import trio
 
+from microos._endpoints.remote import remote
 from microos._node.node import Node
 from microos.errors import MicroosError, RemoteError
 from microos.kv._bucket import Bucket, ConsistencyLevel
 from microos.router._policy import Retry
-from microos.service._remote import remote
 from microos.service._service import Service
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import MILLISECOND, SECOND

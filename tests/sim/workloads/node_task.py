@@ -14,9 +14,9 @@ from itertools import count
 
 import trio
 
+from microos._endpoints.remote import remote
 from microos._node.node import Node
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
-from microos.service._remote import remote
 from microos.service._service import Service
 from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.application import ApplicationProcess
@@ -79,7 +79,7 @@ class TaskUsers:
         kind = chance.choice(("event", "cancel", "cancel", "repeat", "retry", "ignore"))
         if kind == "event":
             due = self._process.clock.wall() + delay
-            publish = partial(node.event.topic(TOPIC).publish, id, id=id, at=due)
+            publish = partial(node.events.topic(TOPIC).publish, id, id=id, at=due)
             if await self._impatience.fails_definitely(publish):
                 checker.failed(id)
                 return

@@ -27,9 +27,9 @@ from random import Random
 import trio
 
 from microos._cluster.consensus.feed.protocol import FEED
+from microos._endpoints.remote import remote
 from microos._node.node import Node
 from microos.errors import MicroosError
-from microos.service._remote import remote
 from microos.service._service import Service
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import trio
 
+from microos._admin.connections import ControlConnections
 from microos._base import forks
 from microos._base.clock import SystemClock
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
@@ -36,6 +37,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
 from microos._cluster.port import avoid_seed_port, choose_host
 from microos._cluster.runtime import Runtime, system
+from microos._endpoints.types import is_async
 from microos._execution import current_node as current
 from microos._execution.portal.node_thread import check_system
 from microos._execution.portal.proxy import handle_of
@@ -58,7 +60,6 @@ from microos.errors import (
 from microos.gossip.diagnostics import MemberReaped
 from microos.log._output import log_node_event
 from microos.service._service import Service
-from microos.service._types import is_async
 from microos.settings import Settings
 
 if TYPE_CHECKING:
@@ -186,7 +187,7 @@ def opener(
             )
         member = member or os.environ.get("MICROOS_NODE", "")  # det: only without seeds
         if must_connect and "/" in member:
-            from microos._node.directory_client import open_through_directory  # Rarely needed.
+            from microos._startup.directory_client import open_through_directory  # Rarely needed.
 
             reopen = partial(opener, services, (), chosen, middleware, observe, client)
             return partial(open_through_directory, member, chosen.cluster, reopen)
@@ -331,8 +332,8 @@ async def _open_system(  # det: closed by its own `async with`
                 # Imported lazily because most nodes export no traces.
                 from microos.trace._export import exporters_of
 
-                node.trace._exporters = exporters_of(settings.trace, runtime.observe)
-                for exporter in node.trace._exporters:
+                node.traces._exporters = exporters_of(settings.trace, runtime.observe)
+                for exporter in node.traces._exporters:
                     stack.callback(exporter.stop)  # The node stores traces until it has left.
             current.register_node(node._for_application)
             metrics = partial(_metrics_of, node)
@@ -541,6 +542,9 @@ async def open_in_runtime(  # det: closed by its own `async with`
 
     try:
         node = Node(kernel, services, middleware, make_adapter)
+        control = ControlConnections(node, runtime.clock, kernel.access)
+        kernel.transport.links.on_control = control.serve
+        kernel.telemetry.add_queues(control.queues)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_tasks)
             try:

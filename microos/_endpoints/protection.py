@@ -37,10 +37,10 @@ from microos._base.clock import Clock
 from microos._base.exceptions import mark_as_request_error
 from microos._base.hashing import secure_u64
 from microos._cluster.calls.incoming import Handler, IncomingCall
+from microos._endpoints.types import HandlerParameter, is_async
 from microos._telemetry.log_record import log_event
 from microos.errors import OverloadedError
 from microos.rpc.messages import HandlerResponse
-from microos.service._types import HandlerParameter, is_async
 
 T = TypeVar("T")
 

@@ -22,9 +22,9 @@ import microos
 from microos import blocking
 from microos._base.exceptions import error_from_name
 from microos._execution.portal.proxy import handle_of
-from microos.http.fastapi import BlockingNodeDep, NodeDep, get_node, install
-from microos.http.flask import Microos
-from microos.http.gunicorn import post_worker_init
+from microos.integrations.fastapi import BlockingNodeDep, NodeDep, get_node, install
+from microos.integrations.flask import Microos
+from microos.integrations.gunicorn import post_worker_init
 from microos.testing import free_port
 from microos.trace import AsgiTracingMiddleware
 from tests.proc.processes import TIMEOUT
@@ -290,7 +290,7 @@ def test_each_flask_application_opens_its_own_node_at_the_first_request(stack: E
 def test_a_flask_worker_survives_an_unreachable_cluster(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._node.open.CONNECT_TIMEOUT", 0.01)
+    monkeypatch.setattr("microos._startup.open.CONNECT_TIMEOUT", 0.01)
     monkeypatch.setenv("MICROOS_NODE", f"127.0.0.1:{free_port()}")
     app = Flask("shop")
     node = extension(stack, app, client=True).node

@@ -11,7 +11,7 @@ from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._execution.current_node import nodes, using_node
 from microos.errors import MicroosError
-from microos.http._frameworks import open_if_available, public_response
+from microos.integrations._frameworks import open_if_available, public_response
 from microos.service._service import Service
 from microos.trace._web import WsgiTracingMiddleware
 
@@ -42,7 +42,7 @@ class Microos:
 
     Example:
         >>> from flask import Flask
-        >>> from microos.http.flask import Microos
+        >>> from microos.integrations.flask import Microos
         >>> extension = Microos(microos.Service("stock"))
         >>> extension.init_app(Flask("shop"))
         >>> extension.node

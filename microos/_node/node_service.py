@@ -4,13 +4,12 @@ statistics = microos.remote("microos.statistics", returns=dict[str, Any])
 await node.call(statistics, node="shop-2")
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
+from microos.discovery._discovery import Discovery
 from microos.service._service import Service
-
-if TYPE_CHECKING:
-    from microos._node.node import Node
 
 
 class NodeService(Service):
@@ -20,7 +19,7 @@ class NodeService(Service):
     _passes_errors_through = True
 
 
-def node_service(node: "Node") -> Service:
+def node_service(kernel: Kernel, discovery: Discovery) -> Service:
     """Return the built-in service for a node."""
     # Mark the endpoints as internal. Otherwise, their schemas would push every node's service
     # record over `limits.BRIEF_MAX`, forcing all nodes to fetch each other's records.
@@ -29,19 +28,18 @@ def node_service(node: "Node") -> Service:
     @service.rpc(idempotent=True, internal=True, public=True)
     async def health() -> str:
         """Return the reason why the node isn't ready, or an empty string if it is."""
-        return node.statistics().reason
+        return kernel.statistics().reason
 
     @service.rpc(idempotent=True, internal=True)
     async def statistics() -> NodeStatistics:
         """Return the node's state, counters and queue statistics."""
-        node._kernel.access.require_scope("status", "microos:node:read")
-        return node.statistics()
+        kernel.access.require_scope("status", "microos:node:read")
+        return kernel.statistics()
 
     @service.rpc(idempotent=True, internal=True)
     async def describe() -> dict[str, dict[str, Any]]:
         """Return the JSON schemas of all listed endpoints in this node's catalog, by service."""
-        node._kernel.access.require_scope("schema", "microos:service:read")
-        discovery = node.discovery
+        kernel.access.require_scope("schema", "microos:service:read")
         return {
             name: {
                 endpoint: discovery.schema(name, endpoint) for endpoint in discovery.endpoints(name)

@@ -25,12 +25,12 @@ import msgspec
 from msgspec import UNSET
 
 from microos._base.arguments import require_seconds, require_str
+from microos._endpoints import types
+from microos._endpoints.endpoint import Endpoint, TypedContract
+from microos._endpoints.stream import Stream
 from microos._execution.current_node import current_node
 from microos._execution.handle import Handle, any_thread
 from microos.router._selection import Fallback, InstanceSelector, select
-from microos.service import _types as types
-from microos.service._endpoint import Endpoint, TypedContract
-from microos.service._stream import Stream
 
 P = ParamSpec("P")
 R = TypeVar("R")

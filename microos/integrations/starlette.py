@@ -1,4 +1,4 @@
-"""The Starlette integration, which FastAPI applications use through `microos.http.fastapi`.
+"""The Starlette integration, which FastAPI applications use through `microos.integrations.fastapi`.
 
     lifespan   open the node ─▶ the application's own lifespan ─▶ stop the node
     request    tracing ─▶ errors ─▶ the application's middleware ─▶ errors ─▶ its handlers ─▶ route
@@ -21,9 +21,9 @@ from microos import aio
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._execution.current_node import using_node
-from microos._node.open import open as open_under_trio
+from microos._startup.open import open as open_under_trio
 from microos.errors import MicroosError
-from microos.http._frameworks import public_response
+from microos.integrations._frameworks import public_response
 from microos.service._service import Service
 from microos.trace._web import AsgiTracingMiddleware
 
@@ -57,7 +57,7 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
 
     Example:
         >>> from fastapi import FastAPI
-        >>> from microos.http.fastapi import install
+        >>> from microos.integrations.fastapi import install
         >>> app = FastAPI()
         >>> install(app, microos.Service("orders"), client=True)
     """

@@ -13,7 +13,7 @@ from microos._node.node import Node, current_node
 try:
     from fastapi import Depends
 
-    from microos.http.starlette import install
+    from microos.integrations.starlette import install
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "fastapi")) from error
 

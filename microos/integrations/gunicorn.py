@@ -1,6 +1,6 @@
 """A gunicorn configuration that opens each worker's `blocking.lazy` node as soon as it boots.
 
-    gunicorn shop:app --config python:microos.http.gunicorn
+    gunicorn shop:app --config python:microos.integrations.gunicorn
 
 If you have a `gunicorn.conf.py`, import `post_worker_init` into it instead.
 """
@@ -11,7 +11,7 @@ import sys
 
 from microos._base.exports import dir_of_exports
 from microos._execution.current_node import lazy_nodes, nodes
-from microos.http._frameworks import open_if_available, process_node
+from microos.integrations._frameworks import open_if_available, process_node
 
 __all__ = ["post_worker_init"]
 __dir__ = dir_of_exports(globals())
@@ -28,7 +28,7 @@ def post_worker_init(worker: object) -> None:
         worker: The gunicorn worker, which has loaded a WSGI application.
     """
     # An ASGI application opens its node later, in its lifespan.
-    if not (nodes or lazy_nodes or "microos.http.starlette" in sys.modules):
+    if not (nodes or lazy_nodes or "microos.integrations.starlette" in sys.modules):
         process_node()  # Django's backends need no explicit node.
     for node in list(lazy_nodes):
         open_if_available(node)

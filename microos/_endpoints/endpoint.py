@@ -28,13 +28,13 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS, encode, type_name
 from microos._base.exceptions import mark_as_request_error
+from microos._endpoints import types
+from microos._endpoints.protection import RateLimit, key_function
 from microos._values import UNTYPED, InvalidValueError, codec_of
 from microos._values.writer import Format
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 from microos.rpc.messages import APPLICATION, JSON, RETURNS_ITEMS, TAKES_ITEMS
-from microos.service import _types as types
-from microos.service._protection import RateLimit, key_function
 
 
 class SentArguments(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):

@@ -31,8 +31,8 @@ from hypothesis import strategies as st
 import microos
 from microos import aio, blocking
 from microos._execution.current_node import using_node
-from microos.http.django import MicroosCache, SessionStore
-from tests.http.django_project import configure_django
+from microos.integrations.django import MicroosCache, SessionStore
+from tests.integrations.django_project import configure_django
 from tests.proc.processes import TIMEOUT, eventually
 from tests.servers.caches import private
 
@@ -52,8 +52,8 @@ def project() -> Iterator[None]:
     with override_settings(
         ROOT_URLCONF=__name__,
         MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
-        CACHES={"default": {"BACKEND": "microos.http.django.MicroosCache"}},
-        SESSION_ENGINE="microos.http.django",
+        CACHES={"default": {"BACKEND": "microos.integrations.django.MicroosCache"}},
+        SESSION_ENGINE="microos.integrations.django",
     ):
         yield
 
@@ -68,7 +68,7 @@ def project() -> Iterator[None]:
 )
 def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
     with ExitStack() as stack:
-        stack.enter_context(patch("microos._node.open.CONNECT_TIMEOUT", TIMEOUT))
+        stack.enter_context(patch("microos._startup.open.CONNECT_TIMEOUT", TIMEOUT))
         tokens = {"bootstrap": "tokens"} if request.param == "untrusted" else {}
         base = SETTINGS
         if request.param == "redis":

@@ -1,7 +1,7 @@
 """Django cache and session backends, which keep their data in the key-value store.
 
-    CACHES = {"default": {"BACKEND": "microos.http.django.MicroosCache"}}
-    SESSION_ENGINE = "microos.http.django"
+    CACHES = {"default": {"BACKEND": "microos.integrations.django.MicroosCache"}}
+    SESSION_ENGINE = "microos.integrations.django"
 
 Unpickling runs code, and by default every process in the cluster can write to a bucket. Each value
 therefore carries an HMAC, keyed with `SECRET_KEY`, of its bucket, key and content. A value that was
@@ -28,7 +28,7 @@ from typing import Any, TypeVar
 from microos._base import limits
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
-from microos.http._frameworks import logger, process_node
+from microos.integrations._frameworks import logger, process_node
 
 try:
     from asgiref.sync import sync_to_async
@@ -192,7 +192,7 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         params: The rest of the cache's entry in `CACHES`.
 
     Example:
-        >>> CACHES = {"default": {"BACKEND": "microos.http.django.MicroosCache"}}
+        >>> CACHES = {"default": {"BACKEND": "microos.integrations.django.MicroosCache"}}
     """
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
@@ -319,7 +319,7 @@ class SessionStore(SessionBase):  # type: ignore[misc]
         session_key: The key from the session cookie. By default, a new session is started.
 
     Example:
-        >>> SESSION_ENGINE = "microos.http.django"
+        >>> SESSION_ENGINE = "microos.integrations.django"
     """
 
     modified: bool

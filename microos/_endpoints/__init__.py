@@ -1,0 +1,1 @@
+"""Typed endpoints and their callers, on which both services and tasks build."""
