@@ -69,7 +69,7 @@ class HealthSources(Protocol):
     _task_inspector: TaskInspector
     auth: Auth
     discovery: Discovery
-    event: Events
+    events: Events
     history: History
     kv: Kv
     monitor: Monitor

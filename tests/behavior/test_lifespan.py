@@ -25,7 +25,7 @@ async def test_hooks_enclose_everything_that_a_service_does(app: App) -> None:
     shop, steps = microos.Service("shop"), list[str]()
     caller = await app.open()
     await caller.config.set("shop.url", "db://shop", timeout=PATIENCE)
-    await caller.event.topic("order.placed").publish("o-1", timeout=PATIENCE)
+    await caller.events.topic("order.placed").publish("o-1", timeout=PATIENCE)
 
     @shop.lifespan
     async def pool() -> AsyncIterator[str]:

@@ -66,7 +66,7 @@ def test_a_trace_crosses_three_services(zipkin: Zipkin, as_clients: bool) -> Non
         node = blocking.current_node()
         with suppress(microos.RemoteError):
             node.call(charge)
-        node.event.topic("order.placed", str).publish("o-1")
+        node.events.topic("order.placed", str).publish("o-1")
 
     @mail.on("order.placed", group="mail", durable=True)
     def confirm(order: str) -> None:
