@@ -56,7 +56,8 @@ def record_traffic(node: Any, number: int, count: int) -> None:
     """Record calls, attempts and handlers with a realistic spread of latencies and some errors."""
     registry = handle_of(node)._kernel.telemetry.metrics
     rpc, attempt, handler = (
-        registry._find(f"microos_{kind}_duration_seconds") for kind in ("rpc", "attempt", "handler")
+        registry.by_name[f"microos_{kind}_duration_seconds"]
+        for kind in ("rpc", "attempt", "handler")
     )
     orders = metrics.Counter("orders", "Orders placed.", ["shop"])
     checkout = metrics.Histogram("checkout_seconds", "Duration of a checkout.")

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Any, Literal, Self
+from typing import Any, Self
 
 __all__ = [
     "CircuitOpenError",
@@ -77,19 +77,12 @@ class MicroosError(Exception):
     facts: dict[str, object]
     """Structured details about the error, keyed by name."""
 
-    _load: object = None
-    """The load report (`rpc.messages.LoadReport`) that the callee sent with the error, if any."""
-
-    _origin: Literal["application", "microos", "request"]
-    """Where the error originated. If the error propagates out of a handler, its origin determines
-    which exception the caller receives (`service/_serving.py`).
-    """
-
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
         # This can't be done in `__init__`, because subclasses such as dataclasses override it
         # without calling the base class.
         error = super().__new__(cls, *args)
         creator = sys._getframe(1).f_globals.get("__name__", "")
+        # See `origin_of`. The underscore keeps it apart from the attributes of subclasses.
         vars(error).update(
             facts={}, _origin="microos" if creator.startswith("microos.") else "application"
         )

@@ -6,10 +6,15 @@ import time
 from random import Random
 from typing import Any
 
-from microos._telemetry.span_recorder import SpanRecorder
+from microos._telemetry.span_recorder import OpenSpan, RecordedSpan, SpanRecorder
 from microos.settings import TraceSettings
 
 
 def new_recorder(**settings: Any) -> SpanRecorder:
     """Return a recorder with these settings."""
     return SpanRecorder(time.monotonic, time.time, Random(7), TraceSettings(**settings))
+
+
+def trace_id_of(span: OpenSpan) -> str:
+    assert isinstance(span, RecordedSpan)
+    return span.trace.id.hex()

@@ -5,7 +5,7 @@ The exception classes themselves are defined in `microos.errors`.
 
 import sys
 from pathlib import PurePath
-from typing import Self, TypeVar
+from typing import Literal, Self, TypeVar
 
 from microos import errors
 from microos.errors import (
@@ -19,6 +19,10 @@ from microos.errors import (
 
 E = TypeVar("E", bound="MicroosError")
 
+Origin = Literal["application", "microos", "request"]
+
+ORIGIN = "_origin"
+"""The name of the attribute that holds an error's `Origin`, which `MicroosError.__new__` sets."""
 
 _BY_NAME = {
     name: kind
@@ -54,12 +58,22 @@ def is_microos_module(module: str) -> bool:
     return module.startswith("microos.")
 
 
+def origin_of(error: MicroosError) -> Origin:
+    """Return whether the application or microos created an error, or a request caused it.
+
+    If the error propagates out of a handler, its origin determines which exception the caller
+    receives (`service/_serving.py`).
+    """
+    origin: Origin = vars(error)[ORIGIN]
+    return origin
+
+
 def mark_as_request_error(error: E) -> E:
     """Mark an error as caused by the incoming request, so that it reaches the caller unchanged.
 
     Any other error that microos raises while serving a call is reported as a handler failure.
     """
-    vars(error)["_origin"] = "request"
+    vars(error)[ORIGIN] = "request"
     return error
 
 

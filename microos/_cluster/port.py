@@ -37,6 +37,13 @@ from microos._net.system import SystemNetwork, source_address
 from microos._telemetry.log_record import log_event
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings
+from microos.settings._settings import (
+    is_networked,
+    peer_hosts,
+    port_ranges,
+    with_join_token,
+    without_first_port,
+)
 
 LOOKUP_TIMEOUT = 0.5
 """Seconds that `choose_host` waits for DNS if all of the remote seeds are names."""
@@ -78,7 +85,7 @@ async def choose_host(
         UnavailableError: If a seed is remote, but this host has no network address.
     """
     bind, advertise = parse_port_range(settings.bind), parse_port_range(settings.advertise)
-    seed = next(filter(is_remote_ip, settings._peer_hosts()), None)
+    seed = next(filter(is_remote_ip, peer_hosts(settings)), None)
     if seed and is_loopback_host(host := advertise.host or bind.host):
         name = "advertise" if advertise.host else "bind"
         raise SettingsError(
@@ -91,7 +98,7 @@ async def choose_host(
     if bind.host not in LOOPBACK or (bind.host and advertise.host):
         return settings
     host = LOOPBACK[bind.host]
-    if settings._is_networked:
+    if is_networked(settings):
         host = await _find_host(settings, known_peers, observe) or host
     if seed and is_loopback_host(host):
         raise UnavailableError(
@@ -110,7 +117,7 @@ async def _find_host(
     observe: Callable[[str, object], None],
 ) -> str:
     """Return this machine's address on the cluster's network, or "" to stay on loopback."""
-    bind, advertise = settings._port_ranges()
+    bind, advertise = port_ranges(settings)
 
     def route_to(destinations: Iterable[str]) -> str:
         routes = [
@@ -124,7 +131,7 @@ async def _find_host(
         routes.sort(key=lambda route: (route[0] != route[1], ":" in route[0]))
         return routes[0][0] if routes else ""
 
-    seeds = [host for host in settings._peer_hosts() if not is_loopback_host(host)]
+    seeds = [host for host in peer_hosts(settings) if not is_loopback_host(host)]
     if host := route_to([*seeds, advertise.host]):
         return host
     names = [seed for seed in seeds if not is_remote_ip(seed)]
@@ -171,9 +178,9 @@ def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
     Raises:
         SettingsError: If the client needs a port and has no other.
     """
-    own, advertise = settings._port_ranges()
+    own, advertise = port_ranges(settings)
     first = str(Address(advertise.host or own.host, advertise.first))
-    seeds = settings._with_token().seeds
+    seeds = with_join_token(settings).seeds
     if first not in seeds:
         # A name may lead to this host now or later, and a range can spare a port.
         named_ports = {parse_address(seed).port for seed in seeds if not is_ip_address(seed)}
@@ -188,7 +195,7 @@ def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
                 f"{_example_range(ports)}"
             ]
         )
-    return settings._without_first_port()
+    return without_first_port(settings)
 
 
 async def bind(
@@ -202,7 +209,7 @@ async def bind(
     Raises:
         UnavailableError: If all ports are in use, or the address doesn't belong to this host.
     """
-    clock, (configured, _) = runtime.clock, settings._port_ranges()
+    clock, (configured, _) = runtime.clock, port_ranges(settings)
     bound = await _bind_free_port(runtime, settings, needs_port=needs_port)
     if bound is None and runtime.is_worker:
         log_event(runtime.observe, "info", "node.awaiting_port", bind=str(configured))
@@ -218,7 +225,7 @@ async def bind(
 async def _bind_free_port(
     runtime: Runtime, settings: Settings, *, needs_port: bool
 ) -> tuple[StreamListener, UdpSocket, Address] | None:
-    configured, advertised = settings._port_ranges()
+    configured, advertised = port_ranges(settings)
     host = configured.host or LOOPBACK[""]
     ports = list(configured.ports) if configured.first else []
     if not (ports and needs_port):

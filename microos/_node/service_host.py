@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from microos._base.exceptions import origin_of
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
@@ -149,18 +150,20 @@ class ServiceHost:
         async def run(call: IncomingCall) -> bytes | HandlerResponse:
             with recorder.handler(name, call.span, call.metadata, durations) as span:
                 if call.span_fields is not None:
-                    span._fields = call.span_fields
+                    span.fields = call.span_fields
                 try:
                     return await handler(call)
                 except RejectedError as error:
                     span.keep()
-                    if error._origin == "request":  # The payload doesn't match the handler's type.
-                        span._set_error(error)
-                        span._fail(span.error)
+                    if (
+                        origin_of(error) == "request"
+                    ):  # The payload doesn't match the handler's type.
+                        span.set_error(error)
+                        span.fail(span.error)
                     raise
                 except BaseException as error:
                     if not isinstance(error, Exception) and clock.now() >= call.deadline:
-                        span._set_error(
+                        span.set_error(
                             TimeoutError(f"{name} timed out").with_traceback(error.__traceback__)
                         )
                     raise

@@ -48,7 +48,7 @@ from microos._security.access import POLICY_LOAD_TIMEOUT
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter, log_event
-from microos._telemetry.metric_registry import MetricFamily, registry
+from microos._telemetry.metric_registry import MetricFamily, process_registry
 from microos._telemetry.span_recorder import recorders
 from microos.errors import (
     MicroosError,
@@ -61,6 +61,14 @@ from microos.gossip.diagnostics import MemberReaped
 from microos.log._output import log_node_event
 from microos.service._service import Service
 from microos.settings import Settings
+from microos.settings._settings import (
+    client_settings,
+    is_networked,
+    port_ranges,
+    uses_tokens,
+    with_join_token,
+    with_lan_preset,
+)
 
 if TYPE_CHECKING:
     from microos._cluster.workers.siblings import SiblingRegistry
@@ -169,7 +177,7 @@ def opener(
         chosen = Settings.load(**given)
     else:
         chosen = settings.replace(**given)
-    was_networked = (settings or chosen)._is_networked
+    was_networked = is_networked(settings or chosen)
     must_connect, key_store = False, None
     credential_dir = member_dir or chosen.data_dir  # A client's settings lose their `data_dir`.
     if chosen.client:
@@ -191,10 +199,10 @@ def opener(
 
             reopen = partial(opener, services, (), chosen, middleware, observe, client)
             return partial(open_through_directory, member, chosen.cluster, reopen)
-        chosen = chosen._for_client(member)
-    if chosen._is_networked and not was_networked:
+        chosen = client_settings(chosen, member)
+    if is_networked(chosen) and not was_networked:
         # The preset was chosen before the seeds were known.
-        chosen = chosen._with_lan_preset()
+        chosen = with_lan_preset(chosen)
     chosen.validate()
     check_system()
     report = _make_observer(observe)
@@ -337,7 +345,7 @@ async def _open_system(  # det: closed by its own `async with`
                     stack.callback(exporter.stop)  # The node stores traces until it has left.
             current.register_node(node._for_application)
             metrics = partial(_metrics_of, node)
-            registry._node_sources.append(metrics)
+            process_registry.node_sources.append(metrics)
             node.metrics._siblings = lambda: [handle_of(each)._kernel for each in current.nodes]
             recorders.append(node._kernel.telemetry.recorder)
             node._kernel.tasks.spawn(node.logs._levels.run)
@@ -349,14 +357,14 @@ async def _open_system(  # det: closed by its own `async with`
             finally:
                 if process != forks.process and node._for_application is node:
                     forks.exit_child(sys.exception())
-                registry._node_sources.remove(metrics)
+                process_registry.node_sources.remove(metrics)
                 recorders.remove(node._kernel.telemetry.recorder)
                 current.unregister_node(node._for_application)
                 await node._kernel.shutdown.coordinate()
 
 
 def _is_worker_with_fixed_ports(settings: Settings) -> bool:
-    if not settings._port_ranges()[0].first:
+    if not port_ranges(settings)[0].first:
         return False  # Most clients never need to import the module below.
     from microos._cluster.workers.siblings import parent_server
 
@@ -377,7 +385,7 @@ async def _enter_directory(
     siblings, disk = None, None
     # With join tokens, every node must be admitted individually, so worker processes can't share a
     # data directory.
-    if may_share and not settings.client and not settings._uses_tokens:
+    if may_share and not settings.client and not uses_tokens(settings):
         from microos._cluster.workers.siblings import SiblingRegistry
 
         siblings, disk = await SiblingRegistry.enter(
@@ -506,7 +514,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
         starts_services: If false, the caller must call `Node._start_services`.
     """
 
-    settings = settings._with_token()
+    settings = with_join_token(settings)
 
     def listen_locally(address: Address) -> StreamListener | None:
         if not has_socket or settings.client:

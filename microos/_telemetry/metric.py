@@ -25,6 +25,7 @@ from microos._telemetry.metric_registry import (
     MetricFamily,
     Registry,
     Sample,
+    process_registry,
     prometheus_client_collectors,
     registry,
 )
@@ -63,8 +64,8 @@ def _read_foreign_values() -> None:
 
 
 def _note_inherited_values() -> None:
-    registry._inherited = registry.collect(has_sources=False)
-    registry._inherited_foreign = list(_foreign_at_fork)
+    process_registry.inherited = process_registry.collect(has_sources=False)
+    process_registry.inherited_foreign = list(_foreign_at_fork)
 
 
 os.register_at_fork(before=_read_foreign_values, after_in_child=_note_inherited_values)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from _thread import allocate_lock
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -87,12 +87,6 @@ class Registry:
         self._lock = allocate_lock()
         self._metrics: dict[str, Any] = {}
         self._sources: list[Source] = []
-        self._node_sources: list[Source] = []
-        """The open nodes, which report their metrics to the cluster themselves."""
-        self._inherited: list[MetricFamily] = []
-        """The values at the time when this process was forked, which belong to its parent."""
-        self._inherited_foreign: list[Any] = []
-        """Likewise, the metric families of `prometheus_client`."""
         self._labels: dict[str, str] = {}
         """Constant labels that are added to every metric."""
 
@@ -116,24 +110,10 @@ class Registry:
                 )
         self._labels = {name: safe_str(value) for name, value in labels.items()}
 
-    def _with_labels(self, family: MetricFamily) -> MetricFamily:
-        """Return `family` with the constant labels added."""
-        added = {name: v for name, v in self._labels.items() if name not in family.label_names}
-        if not added:
-            return family
-        values = tuple(added.values())
-        samples = [Sample(sample.labels + values, sample.value) for sample in family.samples]
-        names = family.label_names + tuple(added)
-        return msgspec.structs.replace(family, label_names=names, samples=samples)
-
     def _add(self, metric: Collector) -> Any:
         """Register and return `metric`, or return the existing metric with the same name."""
         with self._lock:
             return self._metrics.setdefault(metric.name, metric)
-
-    def _find(self, name: str) -> Any:
-        """Return the metric with this name, or None."""
-        return self._metrics.get(name)
 
     def add_source(self, source: Source) -> None:
         """Register a callback that supplies additional metrics at collection time.
@@ -162,10 +142,59 @@ class Registry:
             has_sources: Whether to include the metrics from `add_source` callbacks. Defaults to
                 true.
         """
+        return self._collect(list(self._sources) if has_sources else [])
+
+    def _collect(self, sources: list[Source]) -> list[MetricFamily]:
         found = {metric.name: metric.collect() for metric in list(self._metrics.values())}
-        for source in [*self._sources, *self._node_sources] if has_sources else ():
+        for source in sources:
             found |= {family.name: family for family in source()}
-        return [self._with_labels(found[name]) for name in sorted(found)]
+        return [with_labels(found[name], self._labels) for name in sorted(found)]
+
+
+class PlatformRegistry(Registry):
+    """A registry that microos creates for a node or the process, and reads metric by metric."""
+
+    @property
+    def by_name(self) -> Mapping[str, Any]:
+        """The metric objects. Copy them before iterating, because any thread may add one."""
+        return self._metrics
+
+
+class ProcessRegistry(PlatformRegistry):
+    """The process-wide registry, with what the nodes need to report it to their clusters."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.node_sources: list[Source] = []
+        """The open nodes, which report their metrics to the cluster themselves."""
+        self.inherited: list[MetricFamily] = []
+        """The values at the time when this process was forked, which belong to its parent."""
+        self.inherited_foreign: list[Any] = []
+        """Likewise, the metric families of `prometheus_client`."""
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The constant labels from `set_labels`."""
+        return self._labels
+
+    @property
+    def sources(self) -> list[Source]:
+        """The callbacks from `add_source`."""
+        return self._sources
+
+    def collect(self, *, has_sources: bool = True) -> list[MetricFamily]:
+        return self._collect([*self._sources, *self.node_sources] if has_sources else [])
+
+
+def with_labels(family: MetricFamily, labels: Mapping[str, str]) -> MetricFamily:
+    """Return `family` with those of the constant labels that it doesn't declare itself."""
+    added = {name: v for name, v in labels.items() if name not in family.label_names}
+    if not added:
+        return family
+    values = tuple(added.values())
+    samples = [Sample(sample.labels + values, sample.value) for sample in family.samples]
+    names = family.label_names + tuple(added)
+    return msgspec.structs.replace(family, label_names=names, samples=samples)
 
 
 def prometheus_client_collectors(*, counts: bool) -> list[Any]:
@@ -188,5 +217,7 @@ def prometheus_client_collectors(*, counts: bool) -> list[Any]:
     ]
 
 
-registry: Registry = Registry()
+process_registry = ProcessRegistry()
+
+registry: Registry = process_registry
 """The process-wide default registry, which also includes the metrics of any open node."""

@@ -98,16 +98,17 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether the span is one delivery of a durable event to a handler."""
         return self.kind == "handler" and EVENT_ID in self.fields
 
-    def _exception_attributes(self) -> dict[str, str]:
-        """Describe the traceback according to OpenTelemetry's semantic conventions."""
-        _, is_wrapped, original = self.error.partition(HANDLER_RAISED)
-        error = original if is_wrapped and self.kind == "handler" else self.error
-        kind, _, message = error.partition(": ")
-        return {
-            "exception.type": kind,
-            "exception.message": message,
-            "exception.stacktrace": self.traceback,
-        }
+
+def exception_attributes(span: Span) -> dict[str, str]:
+    """Describe a span's traceback according to OpenTelemetry's semantic conventions."""
+    _, is_wrapped, original = span.error.partition(HANDLER_RAISED)
+    error = original if is_wrapped and span.kind == "handler" else span.error
+    kind, _, message = error.partition(": ")
+    return {
+        "exception.type": kind,
+        "exception.message": message,
+        "exception.stacktrace": span.traceback,
+    }
 
 
 class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):

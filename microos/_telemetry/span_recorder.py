@@ -30,7 +30,7 @@ from itertools import count
 from math import inf
 from random import Random as SystemRandom
 from struct import Struct
-from typing import Any, Protocol, Self
+from typing import Any, Protocol, Self, runtime_checkable
 
 import msgspec
 
@@ -135,7 +135,8 @@ class DurationSink(Protocol):
     def add(self, name: str, error: BaseException | None, duration: float) -> None: ...
 
 
-class OpenSpan(msgspec.Struct, eq=False, gc=False):
+@runtime_checkable
+class OpenSpan(Protocol):
     """A span in progress, as returned by `microos.span`.
 
     Use it as a context manager. It becomes the current span when the block is entered, and ends
@@ -149,37 +150,15 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         ('checkout', '')
     """
 
-    _trace: LocalTrace
-    _parent: int
-    _kind: str
     name: str
     """The name of the operation. You can change the name while the span is open."""
-    _fields: Mapping[str, Any]
-    _durations: DurationSink | None
-    _id: int
-    _started: float
-    duration: float = 0.0
+    duration: float
     """The duration in seconds, or 0 while the span is open."""
-    error: str = ""
+    error: str
     """The type and message of the exception that ended the span, or an empty string."""
-    _events: tuple[SpanEvent, ...] = ()
-    _node: str = ""
-    """The node that responded. Only set if the call succeeded on its first attempt."""
-    _attempts: tuple[CallAttempt, ...] = ()
-    """Every attempt of the call. Only set if the first attempt failed or was hedged."""
-    _token: Token[OpenSpan | None] | None = None
-    _other_token: Any = None
-    _is_failure: bool = False
-    """Whether `error` is a failure, as opposed to a rejection or a cancellation."""
-    _traceback: tuple[str, ...] = ()
-    """The result of `capture_traceback`."""
-
-    def __repr__(self) -> str:
-        return f"<OpenSpan {self.name}>"
 
     def __setitem__(self, name: str, value: Any) -> None:
         """Set a field. Values other than numbers, booleans and None are converted to strings."""
-        self._fields = {**self._fields, safe_str(name): to_field_value(value)}
 
     def event(self, text: str) -> None:
         """Add an event to the span, timestamped with the current time.
@@ -189,35 +168,79 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         Args:
             text: A description of the event, truncated to 1,000 characters.
         """
-        if len(self._events) < limits.SPAN_EVENTS_MAX:
-            now = self._trace.recorder.now() + self._trace.clock_offset
-            self._events = (*self._events, SpanEvent(now, safe_str(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
         """Retain this trace even if it isn't slow, didn't fail and wasn't sampled.
 
         The `trace.rate` limit still applies.
         """
-        self._trace.is_retained = True
 
-    def _encode_context(self, attempt: int) -> bytes:
+    def __enter__(self) -> Self: ...
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None: ...
+
+
+class RecordedSpan(msgspec.Struct, eq=False, gc=False):
+    """A span as its node records it, both while it is open and after it has ended.
+
+    Applications know it only as an `OpenSpan`. The two are one object, because every call creates
+    spans and a wrapper would slow it down.
+    """
+
+    trace: LocalTrace
+    parent: int
+    kind: str
+    name: str
+    fields: Mapping[str, Any]
+    durations: DurationSink | None
+    id: int
+    started: float
+    duration: float = 0.0
+    error: str = ""
+    events: tuple[SpanEvent, ...] = ()
+    node: str = ""
+    """The node that responded. Only set if the call succeeded on its first attempt."""
+    attempts: tuple[CallAttempt, ...] = ()
+    """Every attempt of the call. Only set if the first attempt failed or was hedged."""
+    _token: Token[RecordedSpan | None] | None = None
+    _other_token: Any = None
+    is_failure: bool = False
+    """Whether `error` is a failure, as opposed to a rejection or a cancellation."""
+    traceback: tuple[str, ...] = ()
+    """The result of `capture_traceback`."""
+
+    def __repr__(self) -> str:
+        return f"<OpenSpan {self.name}>"
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self.fields = {**self.fields, safe_str(name): to_field_value(value)}
+
+    def event(self, text: str) -> None:
+        if len(self.events) < limits.SPAN_EVENTS_MAX:
+            now = self.trace.recorder.now() + self.trace.clock_offset
+            self.events = (*self.events, SpanEvent(now, safe_str(text)[: limits.SPAN_TEXT_MAX]))
+
+    def keep(self) -> None:
+        self.trace.is_retained = True
+
+    def encode_context(self, attempt: int) -> bytes:
         """Return the encoded trace context for a request to another node."""
-        trace = self._trace
-        return _caller.pack(trace.id, self._id + attempt, trace.is_sampled | trace.random_flag)
+        trace = self.trace
+        return _caller.pack(trace.id, self.id + attempt, trace.is_sampled | trace.random_flag)
 
-    def _encode_event_context(self) -> bytes:
-        """Like `_encode_context`, but append the headers that a call would send as metadata."""
-        packed, headers = self._encode_context(0), self._trace.propagated
+    def encode_event_context(self) -> bytes:
+        """Like `encode_context`, but append the headers that a call would send as metadata."""
+        packed, headers = self.encode_context(0), self.trace.propagated
         if headers:
             packed += pack_headers(headers, limits.EVENT_TRACE_CONTEXT_MAX - len(packed))
         return packed
 
-    def _record_attempt(
+    def record_attempt(
         self, number: int, node: str, took: float, error: BaseException | str
     ) -> None:
         """Record a finished call attempt.
 
-        If a call succeeds on its first attempt, setting `_node` is sufficient.
+        If a call succeeds on its first attempt, setting `node` is sufficient.
 
         Args:
             number: The attempt number, starting at 1.
@@ -225,63 +248,61 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             took: The duration in seconds.
             error: The exception, `CANCELLED`, or an empty string on success.
         """
-        if any(attempt.id == self._id + number for attempt in self._attempts):
+        if any(attempt.id == self.id + number for attempt in self.attempts):
             return  # It failed while a hedge was in flight.
-        now = self._trace.recorder.now()
-        took = min(took, now - self._started)
+        now = self.trace.recorder.now()
+        took = min(took, now - self.started)
         text, is_failure = (error, False) if isinstance(error, str) else _describe(error)
-        self._trace.is_retained |= is_failure
+        self.trace.is_retained |= is_failure
         is_rejected = _is_rejection(text, is_failure=is_failure)
-        self._attempts += (
-            CallAttempt(self._id + number, node, now - took, took, text, is_rejected),
-        )
+        self.attempts += (CallAttempt(self.id + number, node, now - took, took, text, is_rejected),)
 
-    def _end(self, error: BaseException | None = None) -> None:
+    def end(self, error: BaseException | None = None) -> None:
         """End the span. Don't call this directly if the span is used as a context manager."""
-        trace = self._trace
+        trace = self.trace
         recorder = trace.recorder
-        took = self.duration = recorder.now() - self._started
+        took = self.duration = recorder.now() - self.started
         if error is not None:
-            self._set_error(error)
+            self.set_error(error)
         recorder.new.append(self)
         if len(recorder.new) >= BLOCK_SIZE:
             recorder.complete_block()
-        if self._parent == trace.parent:
+        if self.parent == trace.parent:
             # Tasks that outlive the request still need the headers, so only release long ones.
             if trace.propagated and sum(map(len, trace.propagated.values())) > BUFFERED_HEADERS_MAX:
                 trace.propagated = propagated_headers(trace.propagated, BUFFERED_HEADERS_MAX)
             is_notable = trace.is_retained or took >= recorder.slow
             if is_notable or trace.is_sampled:
                 recorder.keep(self, is_sample=not is_notable)
-        elif self._is_failure:  # The root span may have ended already, or may run for days.
+        elif self.is_failure:  # The root span may have ended already, or may run for days.
             recorder.keep(self)
-        if self._durations is not None:
-            self._durations.add(self.name, error, took)
+        if self.durations is not None:
+            self.durations.add(self.name, error, took)
 
-    def _set_error(self, error: BaseException) -> None:
+    def set_error(self, error: BaseException) -> None:
         """Record the span's exception. If it is a failure, retain the trace and the traceback."""
         text, is_failure = _describe(error)
         # Even a rejection becomes a 500 response if the web application doesn't handle it.
-        is_failure |= self._kind == SERVER and text != CANCELLED
-        if self._is_failure and not is_failure:
+        is_failure |= self.kind == SERVER and text != CANCELLED
+        if self.is_failure and not is_failure:
             return
         self.error = text
         if not is_failure:
             return
-        self._fail(text)
-        if self._kind in WITHOUT_TRACEBACK:
+        self.fail(text)
+        if self.kind in WITHOUT_TRACEBACK:
             return
-        if self._kind == "handler" and isinstance(error, RemoteError):
+        if self.kind == "handler" and isinstance(error, RemoteError):
             error = error.__context__ or error  # This is what the handler itself raised.
         with suppress(RecursionError):  # The span may end just below the recursion limit.
             from microos._telemetry.tracebacks import capture_traceback
 
-            self._traceback = capture_traceback(error)
+            self.traceback = capture_traceback(error)
 
-    def _fail(self, error: str) -> None:
+    def fail(self, error: str) -> None:
         """Mark the span as failed, which retains its trace."""
         self.error = error
-        self._is_failure = self._trace.is_retained = True
+        self.is_failure = self.trace.is_retained = True
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)
@@ -298,10 +319,10 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         except ValueError:  # The block exited in a different context, as in FastAPI's thread pool.
             pass
         self._token = None  # The context token would keep the parent span alive.
-        self._end(error)
+        self.end(error)
 
     @contextmanager
-    def _as_current(self) -> Iterator[None]:
+    def as_current(self) -> Iterator[None]:
         """Make this the current span for a block, without ending it when the block exits."""
         token = _current.set(self)
         try:
@@ -361,11 +382,11 @@ class SpanRecorder:
         """The node's first service, to which all spans except handler spans are attributed."""
         self.requests: SpanDurations | None = None
         """The node's histogram of incoming HTTP requests (`trace/_web.py`)."""
-        self.new: list[OpenSpan] = []
+        self.new: list[RecordedSpan] = []
         """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)
         """The completed blocks, oldest first."""
-        self.retained: dict[str, list[OpenSpan]] = {}
+        self.retained: dict[str, list[RecordedSpan]] = {}
         """The spans of retained traces, by trace ID, until `trace/_traces.py` picks them up."""
         self.dropped = 0
         """The number of traces that were dropped because of the rate limit or a full queue."""
@@ -386,18 +407,18 @@ class SpanRecorder:
         name: str,
         fields: Mapping[str, Any] = EMPTY,
         durations: DurationSink | None = None,
-    ) -> OpenSpan:
+    ) -> RecordedSpan:
         """Start a child of the current span, or a new trace if there is no current span."""
         outer, id, now = _current.get(), next(self._ids), self.now()
         other = None if external_tracer is None else external_tracer.parent()
         if outer is None:
             trace = self._trace(other)
             trace.is_internal = kind in NON_REQUEST_KINDS
-            return OpenSpan(trace, trace.parent, kind, name, fields, durations, id, now)
-        parent = outer._id
-        if other is not None and other.trace == outer._trace.id:
+            return RecordedSpan(trace, trace.parent, kind, name, fields, durations, id, now)
+        parent = outer.id
+        if other is not None and other.trace == outer.trace.id:
             parent = other.span
-        return OpenSpan(outer._trace, parent, kind, name, fields, durations, id, now)
+        return RecordedSpan(outer.trace, parent, kind, name, fields, durations, id, now)
 
     def received(
         self,
@@ -406,11 +427,11 @@ class SpanRecorder:
         parent: RemoteParent | None,
         fields: Mapping[str, Any] = EMPTY,
         durations: DurationSink | None = None,
-    ) -> OpenSpan:
+    ) -> RecordedSpan:
         """Start a span for an incoming request, in a new trace if it has no parent."""
         id, now = next(self._ids), self.now()
         trace = self._trace(parent)
-        return OpenSpan(trace, trace.parent, kind, name, fields, durations, id, now)
+        return RecordedSpan(trace, trace.parent, kind, name, fields, durations, id, now)
 
     def _trace(self, parent: RemoteParent | None) -> LocalTrace:
         """Continue the parent's trace, or start a new one."""
@@ -431,12 +452,12 @@ class SpanRecorder:
 
     def handler(
         self, name: str, caller: bytes, metadata: Mapping[str, str], durations: DurationSink
-    ) -> OpenSpan:
+    ) -> RecordedSpan:
         """Start the span for an RPC handler.
 
         Args:
-            caller: The caller's trace context, from `OpenSpan._encode_context` or
-                `_encode_event_context`.
+            caller: The caller's trace context, from `RecordedSpan.encode_context` or
+                `encode_event_context`.
             metadata: The call's metadata, which may contain headers to propagate.
         """
         others = propagated_headers(metadata) if metadata else EMPTY
@@ -450,7 +471,7 @@ class SpanRecorder:
             self, id, parent, (flags & SAMPLED) != 0, others, self.clock_offset, flags & RANDOM
         )
         number = next(self._ids)
-        return OpenSpan(trace, parent, "handler", name, EMPTY, durations, number, now)
+        return RecordedSpan(trace, parent, "handler", name, EMPTY, durations, number, now)
 
     def complete_block(self) -> None:
         """Start a new block of spans, evicting the oldest block if the buffer is full."""
@@ -458,14 +479,14 @@ class SpanRecorder:
         self._blocks.append(_block(new))
 
     @property
-    def spans(self) -> list[OpenSpan]:
+    def spans(self) -> list[RecordedSpan]:
         """All buffered spans, oldest first."""
         return [span for _, spans in self._all_blocks() for span in spans]
 
     def _all_blocks(self) -> list[Block]:
         return [*self._blocks, _block(self.new)]
 
-    def keep(self, span: OpenSpan, *, is_sample: bool = False) -> None:
+    def keep(self, span: RecordedSpan, *, is_sample: bool = False) -> None:
         """Queue the trace of a span that has just ended for storage, subject to the rate limit.
 
         Args:
@@ -473,12 +494,12 @@ class SpanRecorder:
                 dropped unless the token bucket is more than half full, which reserves capacity for
                 failed and slow traces.
         """
-        if span._trace.is_internal:
+        if span.trace.is_internal:
             return
-        now, id = self.now(), span._trace.id.hex()
+        now, id = self.now(), span.trace.id.hex()
         # The name of an HTTP request's span may contain IDs, and so may the message of an error.
-        name = "" if span._kind == SERVER else span.name
-        kind = (name, span.error.partition(":")[0], *span._traceback[1::3])
+        name = "" if span.kind == SERVER else span.name
+        kind = (name, span.error.partition(":")[0], *span.traceback[1::3])
         if (queued := self.retained.get(id)) is not None:
             if len(queued) < limits.TRACE_SPANS_MAX:
                 queued.append(span)
@@ -490,9 +511,9 @@ class SpanRecorder:
                 needed += BURST / 2
             elif self._rate and now - self._retained_at.get(kind, -inf) > FAMILIAR_FOR:
                 # Only failures may use up the overdraft.
-                needed -= OVERDRAFT if span._is_failure else OVERDRAFT / 3
+                needed -= OVERDRAFT if span.is_failure else OVERDRAFT / 3
             if self._allowed < needed or len(self.retained) >= limits.TRACES_WAITING:
-                self.dropped += span._parent == span._trace.parent
+                self.dropped += span.parent == span.trace.parent
                 return
             self._allowed -= 1.0
             # Hold on to the spans, because a busy node may evict them soon.
@@ -504,7 +525,7 @@ class SpanRecorder:
 
     def take_retained(self, trace: str) -> list[Span]:
         """Remove a trace from `retained` and return its spans, including any that ended since."""
-        spans = {span._id: span for span in (*self.retained.pop(trace), *self._find([trace]))}
+        spans = {span.id: span for span in (*self.retained.pop(trace), *self._find([trace]))}
         return self._convert(list(spans.values()), limits.TRACE_SPANS_MAX)
 
     def read(self, traces: Collection[str], limit: int = limits.TRACE_SPANS_MAX) -> list[Span]:
@@ -514,19 +535,19 @@ class SpanRecorder:
         """
         return self._convert(self._find(traces), limit)
 
-    def _find(self, traces: Collection[str]) -> list[OpenSpan]:
+    def _find(self, traces: Collection[str]) -> list[RecordedSpan]:
         ids = {bytes.fromhex(trace) for trace in traces}
         return [
             span
             for known, spans in self._all_blocks()
             if not known.isdisjoint(ids)
             for span in spans
-            if span._trace.id in ids
+            if span.trace.id in ids
         ]
 
-    def _convert(self, spans: list[OpenSpan], limit: int) -> list[Span]:
+    def _convert(self, spans: list[RecordedSpan], limit: int) -> list[Span]:
         if len(spans) > limit:
-            spans.sort(key=lambda span: (not span.error, span._parent != span._trace.parent))
+            spans.sort(key=lambda span: (not span.error, span.parent != span.trace.parent))
         return [ended for span in spans[:limit] for ended in self._finished_spans(span)]
 
     def close(self) -> None:
@@ -544,24 +565,24 @@ class SpanRecorder:
         """Delete the spans of a trace."""
         id = bytes.fromhex(trace)
         for _, spans in self._all_blocks():
-            for span in [span for span in spans if span._trace.id == id]:
+            for span in [span for span in spans if span.trace.id == id]:
                 spans.remove(span)
 
     def trace_ids(self) -> set[str]:
         """Return the IDs of the traces that have spans in memory."""
         return {id.hex() for ids, _ in self._all_blocks() for id in ids}
 
-    def last_child_of(self, outer: OpenSpan) -> OpenSpan | None:
+    def last_child_of(self, outer: RecordedSpan) -> RecordedSpan | None:
         """Return the direct child of `outer` that finished most recently."""
         blocks = reversed(self._all_blocks())
         spans = (span for _, spans in blocks for span in reversed(spans))
-        return next((span for span in spans if span._parent == outer._id), None)
+        return next((span for span in spans if span.parent == outer.id), None)
 
-    def _finished_spans(self, span: OpenSpan) -> Iterator[Span]:
-        """Convert an `OpenSpan` to a `Span`, and yield it followed by one span per call attempt."""
-        trace = span._trace
+    def _finished_spans(self, span: RecordedSpan) -> Iterator[Span]:
+        """Convert a span to a `Span`, and yield it followed by one span per call attempt."""
+        trace = span.trace
         service = self.service
-        if span._kind == "handler":
+        if span.kind == "handler":
             service = span.name.rpartition(".")[0]
 
         def span_of(
@@ -588,23 +609,23 @@ class SpanRecorder:
             )
 
         yield span_of(
-            span._id,
-            span._parent,
-            span._kind,
-            span._started,
+            span.id,
+            span.parent,
+            span.kind,
+            span.started,
             span.duration,
             span.error,
-            fields=dict(span._fields),
-            events=list(span._events),
-            traceback="".join(span._traceback),
-            rejected=_is_rejection(span.error, is_failure=span._is_failure),
+            fields=dict(span.fields),
+            events=list(span.events),
+            traceback="".join(span.traceback),
+            rejected=_is_rejection(span.error, is_failure=span.is_failure),
         )
-        only = CallAttempt(span._id + 1, span._node, span._started, span.duration, "")
-        for each in (*([only] if span._node else []), *span._attempts):
+        only = CallAttempt(span.id + 1, span.node, span.started, span.duration, "")
+        for each in (*([only] if span.node else []), *span.attempts):
             fields = {"node": each.node}
             yield span_of(
                 each.id,
-                span._id,
+                span.id,
                 "attempt",
                 each.started,
                 each.duration,
@@ -614,12 +635,12 @@ class SpanRecorder:
             )
 
 
-Block = tuple[set[bytes], list[OpenSpan]]
+Block = tuple[set[bytes], list[RecordedSpan]]
 """A batch of spans and the set of their trace IDs, which lets lookups skip most blocks."""
 
 
-def _block(spans: list[OpenSpan]) -> Block:
-    return {span._trace.id for span in spans}, spans
+def _block(spans: list[RecordedSpan]) -> Block:
+    return {span.trace.id for span in spans}, spans
 
 
 class ExternalTracer(Protocol):
@@ -628,13 +649,13 @@ class ExternalTracer(Protocol):
     def parent(self) -> RemoteParent | None:
         """Return the external tracer's current span, if any."""
 
-    def enter(self, span: OpenSpan) -> object:
+    def enter(self, span: RecordedSpan) -> object:
         """Activate `span` in the external tracer, and return a token to pass to `leave`."""
 
     def leave(self, token: Any) -> None: ...
 
 
-_current: ContextVar[OpenSpan | None] = ContextVar("microos_span", default=None)
+_current: ContextVar[RecordedSpan | None] = ContextVar("microos_span", default=None)
 
 external_tracer: ExternalTracer | None = None
 
@@ -671,13 +692,21 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
     name = safe_str(name)[: limits.SPAN_NAME_LENGTH]
     outer = _current.get()
     if outer is not None:
-        recorder = outer._trace.recorder
+        recorder = outer.trace.recorder
     else:
         recorder = recorders[0] if recorders else _without_node
     if parent is not None:
         sent = select_trace_headers(parent.items())
         return recorder.received("span", name, extract_parent(sent), found)
     return recorder.span("span", name, found)
+
+
+def server_span(name: str, parent: Mapping[str, str] | None, **fields: Any) -> RecordedSpan:
+    """Like `span`, but for an incoming HTTP request."""
+    found = span(name, parent=parent, **fields)
+    assert isinstance(found, RecordedSpan)
+    found.kind = SERVER
+    return found
 
 
 @contextmanager
@@ -689,8 +718,8 @@ def internal_work() -> Iterator[None]:
     """
     outer = _current.get()
     if outer is not None:  # The tracing middleware has already started a request span.
-        outer._kind = INTERNAL
-        outer._trace.is_internal = True
+        outer.kind = INTERNAL
+        outer.trace.is_internal = True
         yield
         return
     recorder = recorders[0] if recorders else _without_node
@@ -703,7 +732,7 @@ def is_in_trace() -> bool:
     return _current.get() is not None or external_tracer is not None
 
 
-def current_span() -> OpenSpan | None:
+def current_span() -> RecordedSpan | None:
     """Return the current span, or None outside of any span."""
     return _current.get()
 
@@ -722,8 +751,8 @@ def headers() -> dict[str, str]:
     current = _current.get()
     if current is None:
         return {}
-    trace = current._trace
-    text = format_traceparent(trace.id, current._id, trace.is_sampled | trace.random_flag)
+    trace = current.trace
+    text = format_traceparent(trace.id, current.id, trace.is_sampled | trace.random_flag)
     return {"traceparent": text, **trace.propagated}
 
 

@@ -144,7 +144,7 @@ class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         dict[_Text, _Text], msgspec.Meta(max_length=limits.EVENT_METADATA_PAIRS)
     ] = {}
     span: Annotated[bytes, msgspec.Meta(max_length=limits.EVENT_TRACE_CONTEXT_MAX)] = b""
-    """The publisher's span context (see `OpenSpan._encode_event_context`)."""
+    """The publisher's span context (see `RecordedSpan.encode_event_context`)."""
 
 
 class StoredEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):

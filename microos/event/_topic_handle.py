@@ -190,7 +190,7 @@ class Topic(Handle, Generic[T]):
         record = writer.record(self.name, value, key, id, metadata, content_type, codec=self._codec)
         fields = {EVENT_ID: id} if id else {}
         with writer._kernel.telemetry.recorder.span("publish", self.name, fields) as span:
-            return msgspec.structs.replace(record, span=span._encode_event_context())
+            return msgspec.structs.replace(record, span=span.encode_event_context())
 
     async def _store(
         self,

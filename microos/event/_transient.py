@@ -258,7 +258,7 @@ class MessageBus:
         recorder = self._kernel.telemetry.recorder
         if is_in_trace():
             with recorder.span("publish", topic, durations=self._durations) as span:
-                await self._send_to_all(topic, packed, receivers, span._encode_event_context())
+                await self._send_to_all(topic, packed, receivers, span.encode_event_context())
         else:
             # Don't start a new trace, because a tight publishing loop would evict request spans
             # from the span buffer.

@@ -115,7 +115,7 @@ class EventWriter:
         with self._kernel.telemetry.recorder.span(
             "publish", topic, durations=self._durations
         ) as span:
-            packed = span._encode_event_context()
+            packed = span.encode_event_context()
             # Dead letters are also timestamped with the current time, so that they appear in
             # queries for recent events.
             now = int(self._clock.wall() * 1e6)
@@ -157,7 +157,7 @@ class EventWriter:
                         forward = partial(self._forward, record, is_relayed)
                         scheduler.call_in_node(partial(context_for_node().run, forward))
             ids = map(effective_id, records, positions[:TRACED_IDS_MAX])
-            span._fields = {EVENT_ID: " ".join(ids)[: limits.SPAN_TEXT_MAX]}
+            span.fields = {EVENT_ID: " ".join(ids)[: limits.SPAN_TEXT_MAX]}
         return positions
 
     def _forward(self, record: EventRecord, is_relayed: bool) -> None:

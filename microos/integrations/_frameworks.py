@@ -13,6 +13,7 @@ from http import HTTPStatus
 from typing import Any
 
 from microos import blocking
+from microos._base.exceptions import origin_of
 from microos._execution.current_node import lazy_nodes, nodes
 from microos._values import InvalidValueError
 from microos.errors import (
@@ -66,7 +67,7 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
 
 
 def _is_deployment_fault(error: MicroosError) -> bool:
-    if error._origin == "application":
+    if origin_of(error) == "application":
         return False
     if type(error) is LimitError:
         return error.reason == "quota"  # A store or a disk is full, however small the request.

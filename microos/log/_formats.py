@@ -59,7 +59,7 @@ def add_ids(record: logging.LogRecord) -> None:
     """Attach the IDs of the current trace and span to a record."""
     span = current_span()
     if span is not None:
-        record.__dict__[SPAN] = span._trace.id, span._id
+        record.__dict__[SPAN] = span.trace.id, span.id
 
 
 def ids_of(record: logging.LogRecord) -> tuple[str, str]:

@@ -126,7 +126,7 @@ class HistoryArchive:
         return b""
 
     async def _run(self) -> None:
-        with self._kernel.telemetry.recorder.span(INTERNAL, BUCKET)._as_current():
+        with self._kernel.telemetry.recorder.span(INTERNAL, BUCKET).as_current():
             while True:
                 await self._is_needed.wait()
                 write, self._next, self._is_needed = self._next, _ArchiveWrite(), trio.Event()

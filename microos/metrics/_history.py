@@ -277,7 +277,9 @@ class History(Handle):
         point = HistoryPoint(cpu=used - self._cpu)
         self._sampled, self._cpu = now, used
         for kind in KINDS:
-            durations = self._kernel.telemetry.metrics._find(f"microos_{kind}_duration_seconds")
+            durations = self._kernel.telemetry.metrics.by_name.get(
+                f"microos_{kind}_duration_seconds"
+            )
             if durations is None:
                 continue
             recent = durations.take()

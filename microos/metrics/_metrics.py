@@ -23,8 +23,7 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FAILED, OK
 from microos._telemetry.log_record import log_event
 from microos._telemetry.metric import Histogram
-from microos._telemetry.metric_registry import MetricFamily, Sample
-from microos._telemetry.metric_registry import registry as process_registry
+from microos._telemetry.metric_registry import MetricFamily, Sample, process_registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
 from microos.kv._kv import Kv
@@ -199,12 +198,12 @@ class Metrics(Handle):
         """Return the counts that only change while the application is doing something."""
         metrics = [
             each
-            for each in list(self._registry._metrics.values())
+            for each in list(self._registry.by_name.values())
             if each.name in _TRAFFIC or not each.name.startswith("microos_")
         ]
         values: list[SeriesValue] = []
         if self._siblings() is not None:
-            metrics += list(process_registry._metrics.values())
+            metrics += list(process_registry.by_name.values())
             if "prometheus_client" in sys.modules:
                 from microos.metrics._process import prometheus_client_counts
 

@@ -20,7 +20,13 @@ from msgspec.structs import replace
 
 from microos._cluster.kernel import Kernel
 from microos._telemetry import process_metrics
-from microos._telemetry.metric_registry import Source, prometheus_client_collectors, registry
+from microos._telemetry.metric_registry import (
+    MetricFamily,
+    Source,
+    process_registry,
+    prometheus_client_collectors,
+    with_labels,
+)
 from microos.metrics._reports import (
     MetricSets,
     SeriesSet,
@@ -48,9 +54,9 @@ class ProcessShare:
         self.kernel: Callable[[], Kernel | None] = lambda: None
         """A weak reference to the node that reports them, so that a stopped node can be freed."""
         self._baseline: MetricSets = {}
-        foreign = _convert(registry._inherited_foreign, is_cumulative=True)
+        foreign = _convert(process_registry.inherited_foreign, is_cumulative=True)
         self._reported = merge_by_name(
-            from_families(registry._inherited), {each.key: each for each in foreign}
+            from_families(process_registry.inherited), {each.key: each for each in foreign}
         )
         self._limiter = trio.CapacityLimiter(1)
 
@@ -61,8 +67,8 @@ class ProcessShare:
     def counts(self, select: Callable[[MetricSets], MetricSets]) -> MetricSets:
         """Return the selected metrics that can be read without running application code."""
         families = [
-            *registry.collect(has_sources=False),
-            *map(registry._with_labels, process_metrics.collect()),
+            *process_registry.collect(has_sources=False),
+            *map(with_process_labels, process_metrics.collect()),
         ]
         found = select(merge_by_name(from_families(families), prometheus_client_counts()))
         self._reported |= {key: each for key, each in found.items() if each.is_cumulative}
@@ -70,7 +76,7 @@ class ProcessShare:
 
     async def callbacks(self, timeout: float) -> MetricSets:
         """Return the metrics that application code computes, which may block or fail."""
-        sources = [each for each in registry._sources if each is not process_metrics.collect]
+        sources = [each for each in process_registry.sources if each is not process_metrics.collect]
         readers = [partial(_read_source, each) for each in sources] + _collector_readers(
             counts=False
         )
@@ -121,6 +127,11 @@ def provisional_share(kernel: Kernel) -> ProcessShare:
     return share
 
 
+def with_process_labels(family: MetricFamily) -> MetricFamily:
+    """Add the constant labels that the application has set on the process-wide registry."""
+    return with_labels(family, process_registry.labels)
+
+
 def merge_by_name(first: MetricSets, second: MetricSets) -> MetricSets:
     """Add the metrics of `second` whose names are new, such as all but `process_open_fds`."""
     names = {each.name for each in first.values()}
@@ -143,7 +154,7 @@ def _collector_readers(*, counts: bool) -> list[Callable[[], MetricSets]]:
 
 
 def _read_source(source: Source) -> MetricSets:
-    return from_families(map(registry._with_labels, source()), may_accumulate=False)
+    return from_families(map(with_process_labels, source()), may_accumulate=False)
 
 
 def _read_collector(collector: Any, *, is_cumulative: bool) -> MetricSets:
@@ -154,9 +165,9 @@ def _convert(families: Iterable[Any], *, is_cumulative: bool) -> Iterator[Series
     for family in families:
         name = family.name + "_info" * (family.type == "info")
         series: dict[Any, Any] = {
-            series_key(each.name.removeprefix(name), (registry._labels | each.labels).items()): (
-                float(each.value)
-            )
+            series_key(
+                each.name.removeprefix(name), (process_registry.labels | each.labels).items()
+            ): (float(each.value))
             for each in family.samples
             # A creation time would announce a reset whenever a worker is recycled.
             if each.name.startswith(name) and each.name != f"{name}_created"

@@ -36,7 +36,13 @@ from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.gossip.members import GossipMember
 from microos.kv._kv import Kv
-from microos.metrics._process import ProcessShare, claim_share, merge_by_name, provisional_share
+from microos.metrics._process import (
+    ProcessShare,
+    claim_share,
+    merge_by_name,
+    provisional_share,
+    with_process_labels,
+)
 from microos.metrics._reports import (
     STORED_FACTOR,
     ClusterReport,
@@ -113,7 +119,7 @@ class MetricReporter:
 
     def _report(self, request: MetricRequest, computed: MetricSets) -> MetricReport:
         kernel = self._kernel
-        metrics = from_families(map(registry._with_labels, kernel.telemetry.metrics.collect()))
+        metrics = from_families(map(with_process_labels, kernel.telemetry.metrics.collect()))
         for key, each in metrics.items():
             if each.name.startswith("microos_queue_"):
                 # There is a queue for each pair of nodes, and nearly all of them are empty.

@@ -594,7 +594,7 @@ class Monitor(Handle):
         names = ["microos_loop_delay_seconds", *["microos_handler_duration_seconds"] * has_handlers]
         families = [
             *process.collect(),
-            *(kernel.telemetry.metrics._find(n).collect() for n in names),
+            *(kernel.telemetry.metrics.by_name[n].collect() for n in names),
         ]
         return msgspec.structs.replace(
             usage_from_metrics(self._name, {family.name: family for family in families}),

@@ -46,6 +46,7 @@ from microos.router._middleware import (
 from microos.router._retry import RetryState, lacks_endpoint, never_started
 from microos.router._selection import InstanceSelector
 from microos.router._view import EndpointView, RoutedAttempt
+from microos.rpc.failure import load_of
 from microos.rpc.messages import ResponseFrame
 from microos.rpc.metadata import Metadata
 
@@ -160,7 +161,7 @@ class CallDispatcher:
                 call._bound_token = await self._scheduler.in_node(binding)
                 now = self._scheduler.now()
             if self.has_middleware:
-                with span._as_current():
+                with span.as_current():
                     result = await self._run_middleware(call)
             else:
                 result = await self._run_attempts(call, endpoint, now)
@@ -172,7 +173,7 @@ class CallDispatcher:
             raise
         finally:
             endpoint.in_progress -= 1
-            span._end(failure)
+            span.end(failure)
         endpoint.successes += 1
         return result
 
@@ -320,7 +321,7 @@ class CallDispatcher:
         For streaming calls, neither the stream's duration nor a failure after the first item counts
         against the instance.
         """
-        number, streams, span = call.attempt, call._streams, call.span
+        number, streams, span = call.attempt, call._streams, call._span
         if streams is not None:
             attempt.close()
         call._started += 1
@@ -335,10 +336,10 @@ class CallDispatcher:
                     call.deadline,
                     attempt=number,
                     metadata=call._sent_metadata
-                    if span._trace.propagated
+                    if span.trace.propagated
                     else call.metadata or None,
                     flags=call._flags,
-                    span=span._encode_context(number),
+                    span=span.encode_context(number),
                     token=call._token and call._token_for(attempt.node_id),
                     streams=streams,
                     fail_if_peer_dead=(
@@ -354,7 +355,7 @@ class CallDispatcher:
             call._started -= never_started(error)
             with shared_state.lock:
                 to_raise = _record_failure(call, attempt, error, now)
-            span._record_attempt(number, attempt.instance.name, now - attempt.since, to_raise)
+            span.record_attempt(number, attempt.instance.name, now - attempt.since, to_raise)
             if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
                 restored = await self._executor(partial(restore, to_raise))
                 raise restored from restored.__cause__
@@ -364,11 +365,11 @@ class CallDispatcher:
         finally:
             attempt.close()
         if call.instance is not attempt.instance:  # A hedge responded first.
-            span._record_attempt(number, attempt.instance.name, now - attempt.since, CANCELLED)
+            span.record_attempt(number, attempt.instance.name, now - attempt.since, CANCELLED)
         elif number == 1:
-            span._node = attempt.instance.name
+            span.node = attempt.instance.name
         else:
-            span._record_attempt(number, attempt.instance.name, now - attempt.since, "")
+            span.record_attempt(number, attempt.instance.name, now - attempt.since, "")
         if response.metadata:
             call.reply_metadata = Metadata(response.metadata)
         if self.has_middleware:
@@ -470,7 +471,7 @@ def _record_failure(
     if isinstance(error, MicroosError):
         if streams is None or not streams.have_started:
             attempt.failed(error, now)
-        if isinstance(error, UncertainError) and error._load is None:
+        if isinstance(error, UncertainError) and load_of(error) is None:
             return _no_response_error(call, call.deadline - attempt.since, error)
     elif now >= call.deadline and streams is None:
         attempt.timed_out(now)

@@ -20,13 +20,13 @@ from contextlib import suppress
 from inspect import get_annotations
 from typing import Any, get_type_hints
 
-from microos._base.exceptions import importable_name, is_microos_module
+from microos._base.exceptions import ORIGIN, importable_name, is_microos_module
 from microos._values import UNTYPED, Codec, codec_of
 from microos.errors import MicroosError, _causes
-from microos.rpc.failure import CAPTURED, RECEIVED
+from microos.rpc.failure import CAPTURED, LOAD, RECEIVED
 from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 
-LOCAL_ATTRIBUTES = ("_load", "_origin", CAPTURED, RECEIVED)
+LOCAL_ATTRIBUTES = (LOAD, ORIGIN, CAPTURED, RECEIVED)
 """Attributes that are only meaningful within this process."""
 
 DECLARED, UNDECLARED = b"d", b"u"

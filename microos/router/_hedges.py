@@ -50,7 +50,7 @@ def post_request(
         attempt=call.attempt,
         metadata=call._sent_metadata,
         flags=call._flags,
-        span=call.span._encode_context(call.attempt),
+        span=call._span.encode_context(call.attempt),
         token=call._token and call._token_for(to.node_id),
         gather=True,
     )
@@ -137,10 +137,8 @@ class HedgedRequest:
 
     def _close(self, hedge: RoutedAttempt, number: int, error: MicroosError | str) -> None:
         hedge.close()
-        span = self._request.call.span
-        span._record_attempt(
-            number, hedge.instance.name, self._scheduler.now() - hedge.since, error
-        )
+        span = self._request.call._span
+        span.record_attempt(number, hedge.instance.name, self._scheduler.now() - hedge.since, error)
 
     def _defers_to_others(self, attempt: RoutedAttempt, outcome: Outcome) -> bool:
         """Return whether to ignore a failure because a concurrent request may still succeed."""
@@ -166,8 +164,8 @@ class HedgedRequest:
         now, attempt = self._scheduler.now(), self._request.attempt
         with shared_state.lock:
             attempt.failed(error, now)
-        span = self._request.call.span
-        span._record_attempt(self._number, attempt.instance.name, now - attempt.since, error)
+        span = self._request.call._span
+        span.record_attempt(self._number, attempt.instance.name, now - attempt.since, error)
         self._waiter = self._scheduler.waiter()
         return await self._waiter.wait(do_nothing)
 

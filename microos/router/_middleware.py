@@ -34,7 +34,7 @@ from microos._base import limits
 from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.incoming import NO_METADATA
 from microos._cluster.calls.outgoing import CallerStreams
-from microos._telemetry.span_recorder import OpenSpan
+from microos._telemetry.span_recorder import OpenSpan, RecordedSpan
 from microos.discovery._discovery import Instance
 from microos.router._selection import InstanceSelector
 
@@ -110,8 +110,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The positional arguments for the handler."""
     deadline: float
     """The time at which the call times out, in seconds on this node's monotonic clock."""
-    span: OpenSpan
-    """The call's tracing span (see `microos.span`)."""
+    _span: RecordedSpan
     key: str | None = None
     """The affinity key, if any. Calls with the same key are routed to the same instance for as long
     as that instance is available.
@@ -139,6 +138,11 @@ class OutgoingCall(msgspec.Struct, eq=False):
     _bound_token: str = ""
     """What an untrusted callee receives instead of `_token`, if that grants admin operations."""
 
+    @property
+    def span(self) -> OpenSpan:
+        """The call's tracing span (see `microos.span`)."""
+        return self._span
+
     def _token_for(self, node_id: NodeId) -> str:
         """Return the token to send to an instance."""
         if self._bound_token and is_untrusted(node_id):
@@ -158,7 +162,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
     @property
     def _sent_metadata(self) -> Mapping[str, str] | None:
         """The metadata to send, including any propagated third-party trace headers."""
-        metadata, propagated = self.metadata, self.span._trace.propagated
+        metadata, propagated = self.metadata, self._span.trace.propagated
         if propagated:
             left = limits.RPC_METADATA_MAX - limits.TRACE_HEADERS_MAX - limits.KIB
             own = sum(

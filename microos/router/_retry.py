@@ -41,6 +41,7 @@ from microos.errors import (
 )
 from microos.router._budget import RetryBudget
 from microos.router._policy import Retry
+from microos.rpc.failure import load_of
 
 RETRY_BACKOFF = Backoff(0.025, 1.0)
 
@@ -72,7 +73,7 @@ class RetryState:
     def failed(self, node: str, error: MicroosError) -> None:
         """Record the error of an attempt on `node`."""
         self.last = error
-        self.nodes[node] = error._load is not None
+        self.nodes[node] = load_of(error) is not None
         if isinstance(error, UncertainError):
             self._uncertain = error
         elif isinstance(error, RemoteError):
@@ -129,7 +130,7 @@ class RetryState:
         # Don't retry if the callee itself timed out, because even less time would remain before the
         # deadline.
         timed_out = isinstance(cause, UncertainError) and cause.reason == "deadline"
-        had_no_time = timed_out and error._load is not None
+        had_no_time = timed_out and load_of(error) is not None
         return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time
 
     def final_error(self, error: MicroosError) -> MicroosError:
@@ -183,7 +184,7 @@ def lacks_endpoint(error: MicroosError) -> bool:
     return (
         isinstance(error, RejectedError)
         and error.reason == "unknown_endpoint"
-        and error._load is None
+        and load_of(error) is None
     )
 
 

@@ -40,6 +40,7 @@ from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import has_declined, lacks_endpoint
 from microos.router._selection import ANY, InstanceSelector
 from microos.router._split import TrafficSplit
+from microos.rpc.failure import load_of
 from microos.rpc.messages import LoadReport
 
 OVERLOAD_WEIGHT = 0.5
@@ -572,7 +573,7 @@ class RoutedAttempt:
         if not has_declined(error):  # Instances decline calls during every rolling deployment.
             self.measure(error, now)
         self._count_for_splits(now, failed=not _is_rejection(error))
-        load: LoadReport | None = getattr(error, "_load", None)
+        load = load_of(error)
         if load is not None:
             self._balancer.record_load(self._candidate, load, now)
         if lacks_endpoint(error):

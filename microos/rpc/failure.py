@@ -37,10 +37,23 @@ CAPTURED = "_captured"
 RECEIVED = "_received"
 """The name of the attribute that holds a received `ErrorSubclass` until the class is restored."""
 
+LOAD = "_load"
+"""The name of the attribute that holds the `LoadReport` that arrived with an error."""
+
 RETRY_AFTER_MAX = 1e9
 CAUSE_MESSAGE_BYTES = MESSAGE_BYTES // 2
 INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
 """The range of MessagePack integers."""
+
+
+def attach_load(error: MicroosError, load: LoadReport | None) -> None:
+    """Record the load report that the callee sent with an error, or that it sent none."""
+    vars(error)[LOAD] = load
+
+
+def load_of(error: BaseException) -> LoadReport | None:
+    """Return the load report that the callee sent with an error, if any."""
+    return getattr(error, LOAD, None)
 
 
 def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> FailureFrame:

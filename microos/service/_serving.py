@@ -40,7 +40,7 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing, in_context
 from microos._base.clock import Clock
 from microos._base.codec import encode
-from microos._base.exceptions import mark_as_request_error, unwrap_group
+from microos._base.exceptions import mark_as_request_error, origin_of, unwrap_group
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._endpoints.endpoint import Endpoint
@@ -465,7 +465,7 @@ async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
     try:
         return await chain(call)
     except UnavailableError as error:
-        if not has_started and error._origin == "application":
+        if not has_started and origin_of(error) == "application":
             mark_as_request_error(error)
         raise
 
@@ -650,9 +650,9 @@ class _ErrorBoundary(NamedTuple):
 
 def _is_for_caller(error: MicroosError) -> bool:
     """Return whether an error concerns the request itself and can reach the caller unchanged."""
-    return error._origin == "request" or (
+    return origin_of(error) == "request" or (
         isinstance(error, RejectedError)
-        and (error._origin == "application" or is_application_error(error))
+        and (origin_of(error) == "application" or is_application_error(error))
     )
 
 

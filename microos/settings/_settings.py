@@ -276,87 +276,6 @@ class Settings(Section, frozen=True, kw_only=True):
         settings: Settings = replace_fields(self, _convert_all(flatten(changes, "")))
         return settings
 
-    def _for_client(self, member: str) -> "Settings":
-        """Adapt these settings to client mode, joining `member` if no seeds are set."""
-        seeds = self._with_token().seeds
-        if not seeds:
-            seeds = tuple((member or DEFAULT_NODE).split(","))
-            try:
-                for seed in seeds:
-                    parse_address(seed)
-            except ValueError as error:
-                raise SettingsError([f"MICROOS_NODE: {error}"]) from error
-        return self.replace(
-            client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
-        )
-
-    def _port_ranges(self) -> tuple[PortRange, PortRange]:
-        """Return `bind` and `advertise`. If only one of them has ports, both use these ports."""
-        bind, advertise = parse_port_range(self.bind), parse_port_range(self.advertise)
-        return _or_ports_of(bind, advertise), _or_ports_of(advertise, bind)
-
-    def _peer_hosts(self) -> list[str]:
-        """Return the hosts of the seeds and of the join token, skipping malformed addresses."""
-        seeds, hosts = self.seeds, []
-        with suppress(ValueError):
-            seeds = self._with_token().seeds
-        for seed in seeds:
-            with suppress(ValueError):
-                hosts.append(parse_address(seed).host)
-        return hosts
-
-    def _join_errors(self, seed: str) -> list[str]:
-        """Return what these settings lack for joining a seed on another machine."""
-        return list(_validate_exposure(self, f"joining the non-loopback seed {seed}", "seeds"))
-
-    @property
-    def _is_networked(self) -> bool:
-        """Whether this node expects to listen on another interface than loopback."""
-        try:
-            bind, advertise = self._port_ranges()
-        except ValueError:
-            return False
-        if bind.host:
-            return not is_loopback_host(bind.host)
-        if advertise.host and is_loopback_host(advertise.host):
-            return False
-        return not any(_validate_exposure(self, "")) and (
-            bool(advertise.host) or not all(map(is_loopback_host, self._peer_hosts()))
-        )
-
-    def _with_lan_preset(self) -> "Settings":
-        """Replace the `local` preset with `lan` in each section that hasn't been customized."""
-        lan = Settings.lan()
-        changes = {
-            f"{section}.{name}": get_field(lan, f"{section}.{name}")
-            for section, preset in PRESETS["local"].items()
-            if preset.items() <= asdict(getattr(self, section)).items()
-            for name in preset
-        }
-        settings: Settings = replace_fields(self, changes)
-        return settings
-
-    def _without_first_port(self) -> "Settings":
-        """Return these settings with the rest of their ports, or with any port if none is left."""
-        bind, advertise = (
-            PortRange(each.host, *((each.first + 1, each.last) if each.first < each.last else ()))
-            for each in self._port_ranges()
-        )
-        return self.replace(bind=str(bind), advertise=self.advertise and str(advertise))
-
-    @property
-    def _uses_tokens(self) -> bool:
-        """Whether machines join the cluster with tokens instead of a shared secret."""
-        return self.join_token is not None or self.bootstrap == "tokens"
-
-    def _with_token(self) -> "Settings":
-        """Return these settings with the cluster label and seed address from the join token."""
-        if self.join_token is None:
-            return self
-        token = _parse_token(self.join_token)
-        seeds = tuple(dict.fromkeys((token.address, *self.seeds)))
-        return self.replace(cluster=token.label, seeds=seeds, bootstrap="join")
-
     def validate(self) -> None:
         """Check the addresses, the secrets and the constraints between fields.
 
@@ -386,6 +305,99 @@ class Settings(Section, frozen=True, kw_only=True):
         Secrets are omitted. Otherwise, loading the returned TOML reproduces these settings exactly.
         """
         return f'{_TOML_HEADER}\npreset = "{_preset_of(self)}"\n{to_commented_toml(self)}'
+
+
+# What follows from the settings. These aren't methods, because they aren't part of the public API.
+
+
+def client_settings(settings: Settings, member: str) -> Settings:
+    """Adapt the settings to client mode, joining `member` if no seeds are set."""
+    seeds = with_join_token(settings).seeds
+    if not seeds:
+        seeds = tuple((member or DEFAULT_NODE).split(","))
+        try:
+            for seed in seeds:
+                parse_address(seed)
+        except ValueError as error:
+            raise SettingsError([f"MICROOS_NODE: {error}"]) from error
+    return settings.replace(
+        client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
+    )
+
+
+def port_ranges(settings: Settings) -> tuple[PortRange, PortRange]:
+    """Return `bind` and `advertise`. If only one of them has ports, both use these ports."""
+    bind = parse_port_range(settings.bind)
+    advertise = parse_port_range(settings.advertise)
+    return _or_ports_of(bind, advertise), _or_ports_of(advertise, bind)
+
+
+def peer_hosts(settings: Settings) -> list[str]:
+    """Return the hosts of the seeds and of the join token, skipping malformed addresses."""
+    seeds = settings.seeds
+    with suppress(ValueError):
+        seeds = with_join_token(settings).seeds
+    hosts = []
+    for seed in seeds:
+        with suppress(ValueError):
+            hosts.append(parse_address(seed).host)
+    return hosts
+
+
+def join_errors(settings: Settings, seed: str) -> list[str]:
+    """Return what the settings lack for joining a seed on another machine."""
+    return list(_validate_exposure(settings, f"joining the non-loopback seed {seed}", "seeds"))
+
+
+def is_networked(settings: Settings) -> bool:
+    """Return whether the node expects to listen on another interface than loopback."""
+    try:
+        bind, advertise = port_ranges(settings)
+    except ValueError:
+        return False
+    if bind.host:
+        return not is_loopback_host(bind.host)
+    if advertise.host and is_loopback_host(advertise.host):
+        return False
+    return not any(_validate_exposure(settings, "")) and (
+        bool(advertise.host) or not all(map(is_loopback_host, peer_hosts(settings)))
+    )
+
+
+def with_lan_preset(settings: Settings) -> Settings:
+    """Replace the `local` preset with `lan` in each section that hasn't been customized."""
+    lan = Settings.lan()
+    changes = {
+        f"{section}.{name}": get_field(lan, f"{section}.{name}")
+        for section, preset in PRESETS["local"].items()
+        if preset.items() <= asdict(getattr(settings, section)).items()
+        for name in preset
+    }
+    changed: Settings = replace_fields(settings, changes)
+    return changed
+
+
+def without_first_port(settings: Settings) -> Settings:
+    """Return the settings with the rest of their ports, or with any port if none is left."""
+    bind, advertise = (
+        PortRange(each.host, *((each.first + 1, each.last) if each.first < each.last else ()))
+        for each in port_ranges(settings)
+    )
+    return settings.replace(bind=str(bind), advertise=settings.advertise and str(advertise))
+
+
+def uses_tokens(settings: Settings) -> bool:
+    """Return whether machines join the cluster with tokens instead of a shared secret."""
+    return settings.join_token is not None or settings.bootstrap == "tokens"
+
+
+def with_join_token(settings: Settings) -> Settings:
+    """Return the settings with the cluster label and seed address from the join token."""
+    if settings.join_token is None:
+        return settings
+    token = _parse_token(settings.join_token)
+    seeds = tuple(dict.fromkeys((token.address, *settings.seeds)))
+    return settings.replace(cluster=token.label, seeds=seeds, bootstrap="join")
 
 
 def tune(settings: Settings, **sections: Mapping[str, Any]) -> Settings:
@@ -453,7 +465,7 @@ def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Se
     preset = given.get("preset")
     if preset is None:
         local: Settings = replace_fields(Settings(**_preset_sections("local")), changes)
-        if not local._is_networked:
+        if not is_networked(local):
             return local
         chosen = "lan"
     else:
@@ -591,14 +603,14 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
         )
     if is_remote_ip(host):
         yield from _validate_exposure(settings, f"listening on the non-loopback address {host}")
-    elif not host and (seed := next(filter(is_remote_ip, settings._peer_hosts()), None)):
-        yield from settings._join_errors(seed)
+    elif not host and (seed := next(filter(is_remote_ip, peer_hosts(settings)), None)):
+        yield from join_errors(settings, seed)
 
 
 def _validate_exposure(settings: Settings, action: str, name: str = "bind") -> Iterator[str]:
     # Other machines could intercept or forge unencrypted traffic, and unrelated nodes that use the
     # default cluster label could join by accident.
-    if settings.secret is None and not settings._uses_tokens:
+    if settings.secret is None and not uses_tokens(settings):
         alternative = ", or bind to 127.0.0.1" if name == "bind" else ""
         yield (
             f"{name}: {action} requires a cluster secret; generate one with `microos keygen` and "

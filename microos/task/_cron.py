@@ -144,7 +144,7 @@ class _Ticker:
         id = f"{self._name}@{time:%Y-%m-%dT%H:%M:%SZ}"
         arguments = self._endpoint.encode((time,) if self._endpoint.parameters else ())
         with self._kernel.telemetry.recorder.span("publish", self._name, {"task": id}) as span:
-            run = ScheduledRun(id, arguments, span._encode_event_context())
+            run = ScheduledRun(id, arguments, span.encode_event_context())
             return await self._commit(msgspec.structs.replace(command, run=run))
 
     async def _commit(self, command: AdvanceSchedule) -> Verdict:

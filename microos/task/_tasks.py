@@ -212,7 +212,7 @@ class Tasks(Handle):
         name, id = contract.name, own_id or self._new_id()
         self._kernel.access.require("task.write", name)
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
-            context = span._encode_event_context()
+            context = span.encode_event_context()
             operation = EnqueueTask(id, name, body, self._clock.wall(), due, bool(own_id), context)
             try:
                 (verdict,) = await self._store.submit([operation], timeout)
@@ -264,7 +264,7 @@ class Tasks(Handle):
             for record in records:
                 ids.append(record.id or self._new_id())
                 event = msgspec.structs.replace(
-                    record, id=ids[-1], span=span._encode_event_context()
+                    record, id=ids[-1], span=span.encode_event_context()
                 )
                 operations.append(DelayEvent(encode(event), due, bool(record.id)))
             stored = 0

@@ -24,6 +24,7 @@ from microos._startup.open import opener
 from microos.auth._new_secret import generate_secret
 from microos.service._service import Service
 from microos.settings import Settings
+from microos.settings._settings import uses_tokens
 from microos.testing._accounts import AccountAccess, Accounts, Policy, catch_up, set_up_accounts
 from microos.testing._daemons import TIMEOUT
 
@@ -101,7 +102,7 @@ class nodes:
         self._accounts, self._policy = accounts, policy
         self._has_auth = accounts is not None or policy is not None
         settings = (settings or Settings.local()).replace(kv={"require_data_dir": False})
-        if self._has_auth and settings.secret is None and not settings._uses_tokens:
+        if self._has_auth and settings.secret is None and not uses_tokens(settings):
             settings = settings.replace(secret=generate_secret())
         self._settings = [
             settings.replace(name=f"n{number}", bind="127.0.0.1:0") for number in range(size)

@@ -16,6 +16,7 @@ from microos._base import limits
 from microos._security.keyring import format_key
 from microos.service._service import Service
 from microos.settings import Settings
+from microos.settings._settings import uses_tokens
 from microos.testing._accounts import Accounts, Policy, catch_up, set_up_accounts
 from microos.testing._loopback import wait_discovered
 from microos.testing._sim.asyncio_front_end import AsyncioCluster, SimulatedFrontEnd
@@ -78,7 +79,7 @@ def cluster(
         raise ValueError(f"backend must be 'asyncio' or 'trio', got {backend!r}")
     has_auth = accounts is not None or policy is not None
     settings = settings or Settings.local()
-    if has_auth and settings.secret is None and not settings._uses_tokens:
+    if has_auth and settings.secret is None and not uses_tokens(settings):
         settings = settings.replace(secret=SECRET)
 
     async def prepare(nodes: Cluster) -> None:

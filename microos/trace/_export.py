@@ -20,7 +20,7 @@ import msgspec
 from microos._base.urls import redact_url, request_for
 from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.log_record import log_event
-from microos._telemetry.span import Span
+from microos._telemetry.span import Span, exception_attributes
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import TraceSettings
 from microos.trace._traces import TraceExporter
@@ -86,7 +86,7 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
     if span.error:
         found["tags"]["error" if span.failed else "outcome"] = span.error
     if span.traceback:
-        found["tags"] |= span._exception_attributes()
+        found["tags"] |= exception_attributes(span)
     return found
 
 

@@ -16,8 +16,8 @@ from microos._base.exceptions import redact_pydantic_input
 from microos._base.extras import missing_extra
 from microos._telemetry import span_recorder as recorder
 from microos._telemetry.log_record import safe_excerpt, safe_str
-from microos._telemetry.span import Span, SpanEvent
-from microos._telemetry.span_recorder import OpenSpan
+from microos._telemetry.span import Span, SpanEvent, exception_attributes
+from microos._telemetry.span_recorder import RecordedSpan
 from microos._telemetry.trace_context import (
     EMPTY,
     RANDOM,
@@ -90,10 +90,10 @@ class _OtelTracer:
             flags & RANDOM,
         )
 
-    def enter(self, span: OpenSpan) -> Token[context.Context]:
-        ours = span._trace
+    def enter(self, span: RecordedSpan) -> Token[context.Context]:
+        ours = span.trace
         flags, state = ours.is_sampled | ours.random_flag, ours.propagated.get("tracestate", "")
-        found = _context_of(ours.id.hex(), f"{span._id:016x}", flags, state)
+        found = _context_of(ours.id.hex(), f"{span.id:016x}", flags, state)
         return context.attach(trace.set_span_in_context(trace.NonRecordingSpan(found)))
 
     def leave(self, token: Token[context.Context]) -> None:
@@ -117,17 +117,17 @@ class _OtelSpanProcessor(SpanProcessor):
             name: recorder.to_field_value(value) for name, value in (span.attributes or {}).items()
         }
         ours = recorder.recorders[0].received(span.kind.name.lower(), span.name, parent, fields)
-        ours._id = found.span_id
-        ours._started -= (span.end_time - span.start_time) / 1e9
-        ours._trace.clock_offset = span.start_time / 1e9 - ours._started
-        ours._events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
+        ours.id = found.span_id
+        ours.started -= (span.end_time - span.start_time) / 1e9
+        ours.trace.clock_offset = span.start_time / 1e9 - ours.started
+        ours.events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
-            ours._fail(safe_excerpt(span.status.description or "error", limits.SPAN_TEXT_MAX))
+            ours.fail(safe_excerpt(span.status.description or "error", limits.SPAN_TEXT_MAX))
             for event in span.events:
                 if stack := (event.attributes or {}).get("exception.stacktrace"):
                     redacted = redact_pydantic_input(safe_str(stack))
-                    ours._traceback = (redacted[-limits.TRACEBACK_LENGTH :],)
-        ours._end()
+                    ours.traceback = (redacted[-limits.TRACEBACK_LENGTH :],)
+        ours.end()
 
 
 def _context_of(trace_id: str, span_id: str, flags: int = SAMPLED, state: str = "") -> SpanContext:
@@ -172,7 +172,7 @@ def _to_readable_span(span: Span) -> ReadableSpan:
     end = round((span.time + span.duration) * 1e9)
     events = [OtelEvent(event.text, timestamp=round(event.time * 1e9)) for event in span.events]
     if span.traceback:
-        events.append(OtelEvent("exception", span._exception_attributes(), end))
+        events.append(OtelEvent("exception", exception_attributes(span), end))
     return ReadableSpan(
         name=span.name,
         context=_context_of(span.trace, span.id),

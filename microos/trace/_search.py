@@ -23,7 +23,7 @@ from microos._telemetry.span import EVENT_ID, Span, SpanEvent, TraceDigest, Trac
 from microos._telemetry.span_recorder import (
     NON_REQUEST_KINDS,
     SERVER,
-    OpenSpan,
+    RecordedSpan,
     SpanRecorder,
 )
 from microos.trace._tree import find_cause, span_tree
@@ -207,38 +207,40 @@ def _check(query: TraceQuery, digest: TraceDigest, summary: TraceSummary) -> lis
     return results
 
 
-def _span_filters(query: TraceQuery, recorder: SpanRecorder) -> list[Callable[[OpenSpan], bool]]:
+def _span_filters(
+    query: TraceQuery, recorder: SpanRecorder
+) -> list[Callable[[RecordedSpan], bool]]:
     """Return the counterparts of `_check` for buffered spans, which are too many to convert."""
 
-    def has_text(needle: str) -> Callable[[OpenSpan], bool]:
+    def has_text(needle: str) -> Callable[[RecordedSpan], bool]:
         is_id = len(needle) >= PREFIX_MIN and not needle.strip("0123456789abcdef")
         span_id = int(needle, 16) if is_id and len(needle) == SPAN_ID_LENGTH else -1
 
-        def accept(span: OpenSpan) -> bool:
-            terms = _terms(span.name, recorder.service, span.error, span._fields, span._events)
+        def accept(span: RecordedSpan) -> bool:
+            terms = _terms(span.name, recorder.service, span.error, span.fields, span.events)
             return _contains(_join(terms), needle) or (
                 is_id
                 and (
-                    span._trace.id.hex().startswith(needle)
-                    or 0 <= span_id - span._id <= len(span._attempts) + 1
+                    span.trace.id.hex().startswith(needle)
+                    or 0 <= span_id - span.id <= len(span.attempts) + 1
                 )
             )
 
         return accept
 
-    def is_slow_on_node(span: OpenSpan) -> bool:
+    def is_slow_on_node(span: RecordedSpan) -> bool:
         return span.duration >= query.slower and (
-            query.node in ("", recorder.node, span._node)
-            or any(attempt.node == query.node for attempt in span._attempts)
+            query.node in ("", recorder.node, span.node)
+            or any(attempt.node == query.node for attempt in span.attempts)
         )
 
     filters = [has_text(needle) for needle in _needles(query)]
     if query.failed:
-        filters.append(lambda span: span._is_failure)
+        filters.append(lambda span: span.is_failure)
     if query.node or query.slower:
         filters.append(is_slow_on_node)
     if query.service:
-        filters.append(lambda s: query.service in (recorder.service, _callee(s._kind, s.name)))
+        filters.append(lambda s: query.service in (recorder.service, _callee(s.kind, s.name)))
     return filters
 
 
@@ -327,12 +329,12 @@ def propose(
     # The usual search can stop long before the end of the buffer.
     count = 2 * limits.TRACE_RESULTS_MAX if not others and query.until == inf else inf
     matching = _of_first_traces(
-        (s for s in reversed(spans) if not s._trace.is_internal and first(s)), count
+        (s for s in reversed(spans) if not s.trace.is_internal and first(s)), count
     )
-    times = {span._trace.id: span._started + span._trace.clock_offset for span in matching}
+    times = {span.trace.id: span.started + span.trace.clock_offset for span in matching}
     complete = set(times)
     for accept in others:
-        complete = {s._trace.id for s in spans if s._trace.id in complete and accept(s)}
+        complete = {s.trace.id for s in spans if s.trace.id in complete and accept(s)}
     buffered = [(id.hex(), at, id in complete) for id, at in times.items() if at >= query.since]
     groups = (
         *([each for each in stored if each[2] is w] for w in (True, False)),
@@ -344,21 +346,21 @@ def propose(
     return [each for group in (*newest, late) for each in group[: limits.TRACE_RESULTS_MAX]]
 
 
-def _of_first_traces(spans: Iterable[OpenSpan], count: float) -> Iterator[OpenSpan]:
+def _of_first_traces(spans: Iterable[RecordedSpan], count: float) -> Iterator[RecordedSpan]:
     """Yield the first span of each of the first `count` traces."""
     seen: set[bytes] = set()
     for span in spans:
-        if span._trace.id not in seen:
-            seen.add(span._trace.id)
+        if span.trace.id not in seen:
+            seen.add(span.trace.id)
             yield span
             if len(seen) == count:
                 return
 
 
-def _starts_request(span: OpenSpan) -> bool:
+def _starts_request(span: RecordedSpan) -> bool:
     """Return whether a span is the first one of its request, as far as this cluster can know."""
-    return span._parent == span._trace.parent and (
-        not span._parent or span._kind != "handler" or EVENT_ID in span._fields
+    return span.parent == span.trace.parent and (
+        not span.parent or span.kind != "handler" or EVENT_ID in span.fields
     )
 
 

@@ -432,7 +432,7 @@ class Traces(Handle):
     async def _run(self) -> None:
         # Run this task inside a long-lived internal span. Otherwise, a failure to store a trace
         # would itself be traced, creating a feedback loop.
-        with self._recorder.span(INTERNAL, BUCKET)._as_current():
+        with self._recorder.span(INTERNAL, BUCKET).as_current():
             await self._store_retained()
 
     async def _store_retained(self) -> None:

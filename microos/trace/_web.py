@@ -20,7 +20,7 @@ from typing import Any
 
 from microos._security.web_request import serving_request
 from microos._telemetry.durations import SERVER_ERROR
-from microos._telemetry.span_recorder import SERVER, OpenSpan, _current, span
+from microos._telemetry.span_recorder import SERVER, RecordedSpan, _current, server_span
 from microos._telemetry.trace_context import TRACE_HEADERS, select_trace_headers
 
 Message = MutableMapping[str, Any]
@@ -64,14 +64,13 @@ def hide_from_server(
 @contextmanager
 def _request_span(
     method: str, path: str, parent: dict[str, str], get_route: Callable[[], str | None]
-) -> Iterator[OpenSpan]:
+) -> Iterator[RecordedSpan]:
     """Record a request's span and count its response.
 
     Args:
         get_route: Returns the template that matched the path, such as `/orders/{id}`.
     """
-    found = span(f"{method} {path}", parent=parent, path=path[:PATH_MAX])
-    found._kind = SERVER
+    found = server_span(f"{method} {path}", parent, path=path[:PATH_MAX])
     route = None
     try:
         with found:
@@ -82,8 +81,8 @@ def _request_span(
                 if route is not None:
                     found.name = f"{method} {route}"
     finally:
-        requests, status = found._trace.recorder.requests, _status_of(found)
-        if requests is not None and status and found._kind == SERVER:
+        requests, status = found.trace.recorder.requests, _status_of(found)
+        if requests is not None and status and found.kind == SERVER:
             # Clients choose the method and the path, so neither may become a label unchecked.
             label = f"{method if method in HTTPMethod.__members__ else '*'} {route or '*'}"
             requests.add_response(label, status, found.duration)
@@ -97,27 +96,27 @@ def _django_route(path: str) -> str | None:
     return None
 
 
-def _status_of(found: OpenSpan) -> int:
+def _status_of(found: RecordedSpan) -> int:
     """Return the status that a finished request counts as, or 0 if its client abandoned it."""
-    status = found._fields.get("status")
+    status = found.fields.get("status")
     status = status if isinstance(status, int) else 0
-    if found._is_failure and not found.error.startswith("ClientDisconnect:"):
+    if found.is_failure and not found.error.startswith("ClientDisconnect:"):
         return max(status, SERVER_ERROR)
     return status
 
 
-def _record_status(found: OpenSpan, status: int) -> None:
+def _record_status(found: RecordedSpan, status: int) -> None:
     found["status"] = status
-    if status >= SERVER_ERROR and not found._is_failure:
-        found._fail(f"status {status}")
+    if status >= SERVER_ERROR and not found.is_failure:
+        found.fail(f"status {status}")
         _record_handled_exception()  # Starlette's exception handlers respond in an `except` block.
 
 
 def _record_handled_exception(sender: object = None, **details: object) -> None:
     """Add the exception that a web framework is turning into a response to the request's span."""
     current, error = _current.get(), sys.exception()
-    if current is not None and current._kind == SERVER and error is not None:
-        current._set_error(error)
+    if current is not None and current.kind == SERVER and error is not None:
+        current.set_error(error)
 
 
 def _connect_exception_signals() -> None:

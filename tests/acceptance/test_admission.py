@@ -43,6 +43,7 @@ from microos.gossip.state import signed_part
 from microos.raft.entry import LogCommand
 from microos.raft.sessions import CloseSession
 from microos.settings import Settings
+from microos.settings._settings import with_join_token
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import Calls, Work
 from tests.sim.disk_faults import corrupt
@@ -93,7 +94,7 @@ async def request_admission(cluster: Cluster, token: str, disk: MemoryDisk | Non
         network=cluster.outside_host(),
         disk=(disk or MemoryDisk()).attach(),
     )
-    settings = Settings.local(join_token=token)._with_token()
+    settings = with_join_token(Settings.local(join_token=token))
     try:
         await obtain_credentials(
             runtime, settings, NodeId("ff" * 16), "stranger", Address("10.0.9.9", 1)

@@ -26,6 +26,7 @@ from tests.acceptance.test_streams import Feed, numbers
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
+from tests.spans import trace_id_of
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
@@ -271,7 +272,7 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
         with pytest.raises(KeyError), client._kernel.telemetry.recorder.span("span", "job") as span:
             raise KeyError
         await cluster.sleep(4.0)
-        assert (await cluster[0].traces.read(span._trace.id.hex())).spans
+        assert (await cluster[0].traces.read(trace_id_of(span))).spans
         assert handled == [0, 1, 2, 3]
         assert not noted(cluster, *ACCUSATIONS)
         assert cluster[0]._kernel.members.gossip.is_leaf(client._kernel.node_id)

@@ -25,6 +25,7 @@ from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
+from tests.spans import trace_id_of
 
 pytestmark = pytest.mark.sim
 
@@ -210,7 +211,7 @@ def test_attempts_timeouts_concurrency_and_the_tools_for_failing_events() -> Non
         if kind in ("skipped", "cancelled") or (kind == "flaky" and started[kind] < 3):
             raise ConnectionError
         with microos.span("inside") as span:
-            return span._trace.id.hex()
+            return trace_id_of(span)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -226,7 +227,7 @@ def test_attempts_timeouts_concurrency_and_the_tools_for_failing_events() -> Non
         assert await node.events.skip(GROUP, failing["skipped"].id)
         assert await cancelled.cancel() and not await slow.cancel()
 
-        assert await flaky.result() == span._trace.id.hex()
+        assert await flaky.result() == trace_id_of(span)
         with pytest.raises(UnavailableError, match=r"timed out.*`Service\.task`"):
             await slow.result()
         assert (await skipped.status()).state == "cancelled"
@@ -319,7 +320,7 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
         assert 0 <= member._kernel.runtime.clock.wall() - due < 0.1
         assert [len(machine) for machine in machines] == [1, 0, 0]
 
-        spans = (await member.traces.read(span._trace.id.hex())).spans
+        spans = (await member.traces.read(trace_id_of(span))).spans
         enqueued, run = (each for each in spans if each.fields.get("task") == handle.id)
         assert (enqueued.name, enqueued.node) == ("mailer.send", producer.name)
         assert (run.name, run.node, run.parent) == ("mailer.send", worker.name, enqueued.id)

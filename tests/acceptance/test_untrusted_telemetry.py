@@ -26,6 +26,7 @@ from microos.trace._traces import KEEP
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
+from tests.spans import trace_id_of
 
 pytestmark = [pytest.mark.sim]
 
@@ -89,7 +90,7 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
                 node._kernel.telemetry.recorder.span("span", "job") as span,
             ):
                 raise KeyError
-            ids.append(span._trace.id.hex())
+            ids.append(trace_id_of(span))
         await cluster.sleep(4.0)
         theirs, own = [await member.traces._bucket.get(id) or [] for id in ids]
         assert [(each.node, each.service) for each in own] == [(web.name, "web")]

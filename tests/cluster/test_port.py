@@ -19,6 +19,7 @@ from microos._startup.open import opener
 from microos._storage.memory import MemoryDisk
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings
+from microos.settings._settings import client_settings, port_ranges
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -76,7 +77,7 @@ def choose(
         clock=trio.testing.MockClock(autojump_threshold=0),
     )
     chosen.validate()
-    bind, advertise = chosen._port_ranges()
+    bind, advertise = port_ranges(chosen)
     return (advertise.host or bind.host) + "?" * any(
         is_logged(e, "node.address_guessed") for e in events
     )
@@ -197,7 +198,7 @@ def test_processes_share_a_port_range_until_it_is_exhausted() -> None:
             advertise="203.0.113.1:17946-17949",
             seeds=("203.0.113.1:17946",),
         )
-        client = port.avoid_seed_port(shared._for_client(""), needs_port=True)
+        client = port.avoid_seed_port(client_settings(shared, ""), needs_port=True)
 
         async def start(settings: Settings, service: str = "") -> LocalNode:
             own = replace(runtime, disk=MemoryDisk().attach())

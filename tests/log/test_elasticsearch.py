@@ -16,6 +16,7 @@ from microos._telemetry.background_sender import flush
 from microos.log import _output as output
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.log.test_log import GOLDEN
+from tests.spans import trace_id_of
 
 KEYWORDS = """
     ecs.version error.type log.level log.logger log.origin.file.name log.origin.function
@@ -65,7 +66,7 @@ def write_every_kind_of_line(file: Path) -> str:
     logger.info("awkward keys", **{key: number for number, key in enumerate(AWKWARD_KEYS)})
     logging.getLogger("plain").warning("%d left", 3, extra={"order": "o-1"}, stack_info=True)
     flush()
-    return span._trace.id.hex()
+    return trace_id_of(span)
 
 
 @pytest.mark.usefixtures("configured_logging")

@@ -257,7 +257,7 @@ def test_totals_survive_a_reset_and_a_change_of_type() -> None:
             place(worker, count)
             for name in ("orders", "order_seconds"):
                 assert (await cluster[0].metrics.cluster(name)).value == total
-                worker._kernel.telemetry.metrics._find(name).reset()
+                worker._kernel.telemetry.metrics.by_name[name].reset()
         await cluster.stop(3)
         registry = (await start_client(cluster, 3))._kernel.telemetry.metrics
         Gauge("orders", "Open orders.", registry=registry).set(3)
@@ -297,7 +297,7 @@ def test_departed_nodes_do_not_add_series_indefinitely(monkeypatch: pytest.Monke
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        attempts = cluster[0]._kernel.telemetry.metrics._find("microos_attempt_duration_seconds")
+        attempts = cluster[0]._kernel.telemetry.metrics.by_name["microos_attempt_duration_seconds"]
         for number in range(3, 7):
             place(job := await start_client(cluster, number), 1)
             attempts.add(("job", name := job.name), None, 0.1)

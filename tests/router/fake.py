@@ -25,6 +25,7 @@ from microos.gossip.members import GossipMember, MemberState
 from microos.router._middleware import CallMiddleware
 from microos.router._policy import Policy
 from microos.router._router import Router
+from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport, ResponseFrame
 from microos.settings import Settings
 from tests.spans import new_recorder
@@ -64,7 +65,7 @@ def raises(make: Callable[[], MicroosError], load: LoadReport | None = None) -> 
     async def script(sent: Sent) -> ResponseFrame:
         await trio.sleep(0.001)
         error = make()
-        error._load = load
+        attach_load(error, load)
         raise error
 
     return script

@@ -22,6 +22,7 @@ from microos.router._explain import rank
 from microos.router._pick import DRAIN_WAIT
 from microos.router._policy import LeastLoad, Random, RoundRobin
 from microos.router._view import EndpointView, RoutedAttempt, ServiceView
+from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport
 from tests.router.model import instance
 
@@ -69,7 +70,7 @@ class Shop:
 
 def connection_refused(load: LoadReport | None = None) -> UnavailableError:
     error = UnavailableError("refused", reason="connection_refused")
-    error._load = load
+    attach_load(error, load)
     return error
 
 
@@ -84,7 +85,7 @@ def test_tried_instances_are_avoided_while_there_are_others() -> None:
 def test_keys_without_a_quorum_do_not_block_the_calls_for_other_keys() -> None:
     shop = Shop(2, breaker=Breaker(consecutive=1))
     error = NoQuorumError("no majority of the 3 owners of slot 7 has answered")
-    error._load = IDLE  # Raised by the handler.
+    attach_load(error, IDLE)  # Raised by the handler.
     shop.attempt(0, error)
 
     # The instance may be partitioned from the others.
@@ -116,7 +117,7 @@ def test_an_instance_whose_circuit_closes_gets_a_slow_start(count: int) -> None:
 def test_errors_report_the_queue_too() -> None:
     shop = Shop(3)
     no = RejectedError("no")
-    no._load = LoadReport(8, 1)
+    attach_load(no, LoadReport(8, 1))
 
     shop.attempt(0, no)
     shop.attempt(1, connection_refused(LoadReport(6, 1)))

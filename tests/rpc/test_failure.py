@@ -21,7 +21,7 @@ from microos.errors import (
     SettingsError,
 )
 from microos.router._error_classes import capture, restore
-from microos.rpc.failure import error_to_frame, frame_to_error
+from microos.rpc.failure import error_to_frame, frame_to_error, load_of
 from microos.rpc.messages import (
     CAUSES_MAX,
     FACT_BYTES,
@@ -109,7 +109,7 @@ def test_a_class_that_is_not_imported_arrives_as_its_nearest_base_and_is_forward
 
     assert "this" not in sys.modules
     assert type(arrived) is OutOfStock
-    assert (str(arrived), vars(arrived)["shelf"], arrived._load) == ("none left", 7, None)
+    assert (str(arrived), vars(arrived)["shelf"], load_of(arrived)) == ("none left", 7, None)
     assert callable(arrived.add_note)
     capture(arrived)
     assert error_to_frame(1, arrived, None).subclass == sent.subclass

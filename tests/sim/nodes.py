@@ -23,6 +23,7 @@ from microos.ring.core import StoreCore
 from microos.ring.ring import ReplicaOwner
 from microos.service._service import Service
 from microos.settings import EventSettings, Settings, ShutdownSettings, SyncSettings
+from microos.settings._settings import client_settings
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, NodeMachine, SimulatedMachine
@@ -394,7 +395,7 @@ class NodesSimulation(Layer):
         if config.zones:
             settings = settings.replace(ring={"zone": config.zones[machine.number]})
         if machine.is_client:
-            settings = settings._for_client("").replace(bind=settings.bind)
+            settings = client_settings(settings, "").replace(bind=settings.bind)
         # `Settings` rejects non-loopback addresses like the simulated ones if there is no secret.
         faults = [
             fault for fault in settings._validation_errors() if not fault.startswith("bind: ")

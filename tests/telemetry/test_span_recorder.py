@@ -26,7 +26,7 @@ from microos._telemetry.span_recorder import BLOCK_SIZE, SpanRecorder, current_s
 from microos._telemetry.trace_context import RemoteParent
 from microos.errors import RejectedError
 from microos.trace._tree import span_tree
-from tests.spans import new_recorder
+from tests.spans import new_recorder, trace_id_of
 
 
 @pytest.mark.parametrize("share", [0.0, 0.01, 0.5, 1.0])
@@ -35,14 +35,14 @@ def test_traces_are_sampled_at_the_configured_rate(share: float) -> None:
 
     spans = [recorder.span("span", "work") for _ in range(count)]
 
-    sampled = sum(span._trace.is_sampled for span in spans)
+    sampled = sum(span.trace.is_sampled for span in spans)
     assert abs(sampled - share * count) <= 3 * sqrt(count * share * (1 - share))
 
 
 def end_within(recorder: SpanRecorder, *, is_sampled: bool, error: Exception | None = None) -> None:
     """Finish a handler whose caller has already made the sampling decision."""
     caller = RemoteParent(bytes(15) + b"\1", 1, is_sampled)
-    recorder.received("handler", "shop.order", caller)._end(error)
+    recorder.received("handler", "shop.order", caller).end(error)
 
 
 def test_the_caller_decides_on_sampling_and_failures_are_always_kept() -> None:
@@ -66,17 +66,17 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
     recorder._counted_at = 0.0
 
     for _ in range(limits.SPANS_MAX + 10):
-        recorder.span("span", "work")._end()
+        recorder.span("span", "work").end()
 
     assert limits.SPANS_MAX - BLOCK_SIZE <= len(recorder.spans) <= limits.SPANS_MAX
     assert len(recorder.retained) == 5  # The other half is reserved for failures.
     for _ in range(10):
-        recorder.span("span", "work")._end(OSError("the disk is full"))
+        recorder.span("span", "work").end(OSError("the disk is full"))
     assert len(recorder.retained) == 10
     monkeypatch.setattr(recorder, "now", lambda: 1.0)
     recorder._allowed = 1e9
     for _ in range(limits.TRACES_WAITING):
-        recorder.span("span", "work")._end(OSError("the disk is full"))
+        recorder.span("span", "work").end(OSError("the disk is full"))
         recorder._allowed = 1e9
     assert len(recorder.retained) == limits.TRACES_WAITING
 
@@ -84,7 +84,7 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
 def fail_in_span(recorder: SpanRecorder, function: Callable[[], object]) -> Span:
     with suppress(Exception), recorder.span("span", "work") as span:
         function()
-    return recorder.read([span._trace.id.hex()])[0]
+    return recorder.read([trace_id_of(span)])[0]
 
 
 def test_a_noisy_error_leaves_room_for_a_rare_one(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,7 +146,7 @@ def test_a_failure_after_the_end_of_the_request_is_retained() -> None:
     with recorder.span("span", "request"):
         background = recorder.span("span", "background")
 
-    background._end(OSError("the disk is full"))
+    background.end(OSError("the disk is full"))
 
     assert len(recorder.retained) == 1
 
@@ -154,10 +154,10 @@ def test_a_failure_after_the_end_of_the_request_is_retained() -> None:
 def test_a_commit_of_the_node_itself_stores_no_trace() -> None:
     recorder = new_recorder(sample=1.0)
 
-    recorder.span("commit", "commit")._end(OSError("there is no leader"))
+    recorder.span("commit", "commit").end(OSError("there is no leader"))
     assert recorder.retained == {}
     with recorder.span("span", "work"):
-        recorder.span("commit", "commit")._end(OSError("there is no leader"))
+        recorder.span("commit", "commit").end(OSError("there is no leader"))
     assert len(recorder.retained) == 1
 
 
@@ -185,11 +185,11 @@ async def test_tasks_inherit_the_span_and_never_mix_spans_up(
     finally:
         recorders.remove(recorder)
 
-    works = {span._id: span for span in recorder.spans if span.name == "work"}
+    works = {span.id: span for span in recorder.spans if span.name == "work"}
     steps = [span for span in recorder.spans if span.name == "step"]
-    assert Counter(step._parent for step in steps) == dict.fromkeys(works, 2)
-    assert all(works[step._parent]._fields == step._fields for step in steps)
-    assert len({span._trace.id for span in works.values()}) == 1000
+    assert Counter(step.parent for step in steps) == dict.fromkeys(works, 2)
+    assert all(works[step.parent].fields == step.fields for step in steps)
+    assert len({span.trace.id for span in works.values()}) == 1000
     assert current_span() is None
 
 
@@ -206,7 +206,7 @@ def test_fields_and_events_are_plain_and_bounded() -> None:
         recorders.remove(recorder)
 
     recorder.node, recorder.service = "shop-1", "shop"
-    (found,) = recorder.read([span._trace.id.hex()])
+    (found,) = recorder.read([trace_id_of(span)])
     assert found.fields == {"items": "['book']", "big": str(1 << 70), "note": "x" * 1000}
     assert len(found.events) == limits.SPAN_EVENTS_MAX
     assert (found.error, found.node, found.service) == ("KeyError: 'book'", "shop-1", "shop")
@@ -248,10 +248,10 @@ def test_the_most_important_spans_of_a_long_trace_are_read() -> None:
     recorder = new_recorder()
     with recorder.span("span", "work") as first:
         for _ in range(limits.TRACE_SPANS_MAX + 100):
-            recorder.span("span", "step")._end()
-        recorder.span("span", "last")._end(OSError("the disk is full"))
+            recorder.span("span", "step").end()
+        recorder.span("span", "last").end(OSError("the disk is full"))
 
-    found = recorder.read([first._trace.id.hex()])
+    found = recorder.read([trace_id_of(first)])
 
     assert len(found) == limits.TRACE_SPANS_MAX
     assert {"work", "last"} < {span.name for span in found}
@@ -266,7 +266,7 @@ def test_names_with_invalid_characters_can_be_sent() -> None:
     finally:
         recorders.remove(recorder)
 
-    msgspec.msgpack.encode(recorder.read([span._trace.id.hex()]))
+    msgspec.msgpack.encode(recorder.read([trace_id_of(span)]))
 
 
 def test_a_trace_without_its_root_span_is_shown() -> None:
@@ -287,7 +287,7 @@ def test_a_block_may_end_in_another_context() -> None:
 
 def test_a_stopped_node_frees_its_spans() -> None:
     recorder = new_recorder()
-    recorder.span("span", "work")._end()
+    recorder.span("span", "work").end()
     freed = weakref.ref(recorder)
 
     recorder.close()

@@ -31,7 +31,7 @@ from microos.trace._export import ATTEMPTS_MAX, exporters_of, start_exporter
 from tests.log_events import is_logged
 from tests.proc.processes import Processes, eventually
 from tests.servers.unauthorized import unauthorized_server
-from tests.spans import new_recorder
+from tests.spans import new_recorder, trace_id_of
 
 shop = microos.Service("shop")
 
@@ -296,7 +296,7 @@ def test_opentelemetry_spans_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> 
             with microos.span("checkout") as span, tracer.start_as_current_span("SELECT"):
                 node.call(order, "book")
             assert get_current_span() is outer
-        trace = node.traces.read(span._trace.id.hex())
+        trace = node.traces.read(trace_id_of(span))
 
     names = {span.id: span.name for span in trace.spans}
     assert [(span.kind, span.name, names.get(span.parent)) for span in trace.spans] == [
@@ -374,7 +374,7 @@ def test_the_spans_of_a_short_script_are_stored(tmp_path: Path) -> None:
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
             with microos.span("job") as span:
                 node.kv.bucket("carts").put("ann", 1)
-        id = span._trace.id.hex()
+        id = trace_id_of(span)
 
         found = eventually(lambda: nodes.all[0].ask("trace", id=id)["spans"], "it is stored")
 

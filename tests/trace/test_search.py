@@ -17,6 +17,7 @@ from microos.settings import Settings
 from microos.trace import span_tree
 from microos.trace._search import TraceIndex, digest_of
 from tests.sim.scenario import Cluster, run_cluster
+from tests.spans import trace_id_of
 
 pytestmark = [pytest.mark.sim]
 
@@ -57,7 +58,7 @@ def test_each_filter_matches_any_span_before_the_limit_applies(rate: int) -> Non
             with suppress(RejectedError):
                 await cluster[0].call(reject)
         await trio.sleep(4.0)
-        trace = await cluster[0].traces.read(span._trace.id.hex())
+        trace = await cluster[0].traces.read(trace_id_of(span))
         if rate:
             for node in cluster.nodes:
                 node._kernel.telemetry.recorder.forget(trace.id)

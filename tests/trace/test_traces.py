@@ -17,6 +17,7 @@ from microos.service._service import Service
 from microos.settings import Settings
 from tests.acceptance.work import AGAIN, Work, fail_unavailable
 from tests.sim.scenario import Cluster, run_cluster
+from tests.spans import trace_id_of
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -140,7 +141,7 @@ def test_each_operation_is_a_span_and_is_counted() -> None:
             await node.config.set("limits", 7)
             async with node.sync.lock("nightly"):
                 await node.kv.bucket("carts", int).put("ann", 1)
-        trace = await cluster[2].traces.read(span._trace.id.hex())
+        trace = await cluster[2].traces.read(trace_id_of(span))
 
         found = {f"{span.kind} {span.name}": span.error.partition(":")[0] for span in trace.spans}
         assert found == {
@@ -306,14 +307,14 @@ def test_a_long_running_trace_is_stored_while_in_progress() -> None:
         await cluster[3].wait_ready()
         recorders = [node._kernel.telemetry.recorder for node in cluster.nodes]
         worker = recorders[0].span("span", "worker")
-        caller = RemoteParent(worker._trace.id, worker._id, is_sampled=False)
+        caller = RemoteParent(worker.trace.id, worker.id, is_sampled=False)
         for number in range(50):  # Every node queries it in turn.
             with suppress(OSError), recorders[number % 5].received("span", "job", caller):
                 raise OSError("the disk is full")
             await trio.sleep(0.2)
         cluster.crash(0)
 
-        assert len((await cluster[4].traces.read(worker._trace.id.hex())).spans) > 45
+        assert len((await cluster[4].traces.read(trace_id_of(worker))).spans) > 45
 
     run_cluster(scenario, 5, seed=71, services=shop)
 

@@ -21,6 +21,7 @@ from microos.trace._export import ATTEMPTS_MAX, exporters_of
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.proc.processes import eventually
 from tests.servers.collectors import Zipkin
+from tests.spans import trace_id_of
 
 pytestmark = [pytest.mark.srv, pytest.mark.java, pytest.mark.xdist_group("zipkin")]
 
@@ -92,7 +93,7 @@ def test_a_trace_crosses_three_services(zipkin: Zipkin, as_clients: bool) -> Non
             node.call(place)
             with pytest.raises(UnavailableError):
                 node.call(microos.remote("stock.reserve", returns=int))
-        trace_id = root._trace.id.hex()
+        trace_id = trace_id_of(root)
         eventually(lambda: len(spans_of(zipkin, trace_id)) >= 10, "Zipkin has the trace")
 
     spans = spans_of(zipkin, trace_id)

@@ -47,14 +47,13 @@ async def call(
 ) -> CallOutcome:
     """Call an endpoint, propagating the caller's account, trace context and deadline."""
     from microos._endpoints.stream import Stream
-    from microos._telemetry.span_recorder import SERVER, current_span, span
+    from microos._telemetry.span_recorder import current_span, server_span
 
     positional, keywords = (arguments, {}) if isinstance(arguments, list) else ([], arguments)
     started, account = caller.clock.now(), current_identity()
     # A web application that mounts the API may already have started a span for the request.
     parent = caller.headers if current_span() is None else None
-    with span("POST /calls", parent=parent, endpoint=endpoint) as own:
-        own._kind = SERVER
+    with server_span("POST /calls", parent, endpoint=endpoint) as own:
         if account is not None:
             own["account"] = account.name
         try:
@@ -76,12 +75,12 @@ async def call(
             schema = node.discovery.schema(service, function) or {}
             _name_argument(error, list(signature_of(schema)[0]["properties"]))
             raise
-    last = own._trace.recorder.last_child_of(own)
+    last = own.trace.recorder.last_child_of(own)
     responder = ""
     if last is not None:
-        responder = last._node or next((a.node for a in last._attempts if not a.error), "")
+        responder = last.node or next((a.node for a in last.attempts if not a.error), "")
     duration = round(1000 * (caller.clock.now() - started), 3)
-    return CallOutcome(result, is_complete, duration, responder, own._trace.id.hex())
+    return CallOutcome(result, is_complete, duration, responder, own.trace.id.hex())
 
 
 async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:

@@ -39,6 +39,7 @@ from microos._storage.files import read_small, write_small
 from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError, StorageError, UnauthorizedError, UnavailableError
 from microos.settings import Settings
+from microos.settings._settings import uses_tokens
 
 FILE = "member"
 """The name of the file that holds this node's keys."""
@@ -120,10 +121,10 @@ async def obtain_credentials(
     data = await read_small(runtime.disk, FILE)
     saved = MemberCredentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
     if saved.cluster.number:
-        if settings.secret is not None and not settings._uses_tokens:
+        if settings.secret is not None and not uses_tokens(settings):
             raise _mode_mismatch("that uses join tokens", "remove the secret")
         return saved
-    if not settings._uses_tokens:
+    if not uses_tokens(settings):
         return None
     if is_member:
         raise _mode_mismatch(

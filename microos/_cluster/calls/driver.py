@@ -51,6 +51,7 @@ from microos.errors import (
 )
 from microos.rpc.core import RpcConnection
 from microos.rpc.effects import NO_EFFECTS, CallArrived, CallCancelled, CallFailed, CallSent, Event
+from microos.rpc.failure import attach_load
 from microos.rpc.messages import (
     APPLICATION,
     DEPTH_SHIFT,
@@ -240,7 +241,7 @@ class CallDriver:
                 token=token,
             )
         except MicroosError as error:
-            error._load = None
+            attach_load(error, None)
             done(error)
             return do_nothing
         peer.waiting[id] = PendingCall(done, fail_if_peer_dead)
@@ -515,7 +516,7 @@ class CallDriver:
                 self._queue_timeouts += event.was_queued
                 pending = peer.waiting.pop(event.id, None)
                 if pending is not None:
-                    event.error._load = event.load
+                    attach_load(event.error, event.load)
                     pending.done(event.error)
             case CallSent():
                 peer.on_sent.pop(event.id, do_nothing)()

@@ -22,6 +22,7 @@ from microos._cluster.membership.directory import MemberDirectory
 from microos._security.user_credential import ADMISSION_ADVICE
 from microos.gossip.members import MemberState
 from microos.gossip.reconnect import SEEDS_MAX, JoinOutcome, Seed
+from microos.settings._settings import join_errors, uses_tokens
 
 SLOW_LOOKUP = 1.5
 """Seconds after which a name's first lookup is reported like a failed one."""
@@ -138,7 +139,7 @@ class SeedResolver:
                 "on the network; set `bind` and `advertise` to an address that they can reach"
             ]
         remote = [address.host for address in failed if is_remote_ip(address.host)]
-        return self._settings._join_errors(min(remote)) if remote else []
+        return join_errors(self._settings, min(remote)) if remote else []
 
     def bootstrap_problems(self, me: Address) -> list[str]:
         """Return the reasons why these seeds can't bootstrap a cluster."""
@@ -159,7 +160,7 @@ class SeedResolver:
                 return ""
             case "refused":
                 return "connection refused"
-            case "reset" if self._settings.secret or self._settings._uses_tokens:
+            case "reset" if self._settings.secret or uses_tokens(self._settings):
                 return "the peer is not configured with a cluster secret, or is not a microos node"
             case "reset":
                 return "the peer closed the connection"

@@ -34,6 +34,7 @@ from microos.errors import MicroosError, ShutdownError, StorageError
 from microos.gossip.members import MemberState
 from microos.ring.epochs import DecommissionOwners
 from microos.settings import Settings
+from microos.settings._settings import port_ranges, without_first_port
 
 POLL_INTERVAL = 0.05
 """Seconds between polls of the directory lock, or of a replacement worker's startup."""
@@ -73,7 +74,7 @@ class DirectorySharing:
 
         The first port is left to the member, so that it keeps its address after a takeover.
         """
-        return self.member_settings._without_first_port().replace(
+        return without_first_port(self.member_settings).replace(
             seeds=(), data_dir=None, leave_on_stop=False, raft={"observer": True}
         )
 
@@ -90,7 +91,7 @@ class DirectorySharing:
             ) from error
         own.tasks.spawn(partial(self._follow_siblings, own))
         if is_observer:
-            bind, _ = self.member_settings._port_ranges()
+            bind, _ = port_ranges(self.member_settings)
             if 0 < bind.first == bind.last and not is_loopback(str(own.local.address)):
                 log_event(
                     own.telemetry.emit,

@@ -36,6 +36,7 @@ from microos._security.keyring import parse_keys
 from microos._storage.system import LOCK, SystemDisk
 from microos.errors import StorageError
 from microos.settings import Settings
+from microos.settings._settings import port_ranges
 
 T = TypeVar("T")
 
@@ -168,7 +169,7 @@ class SiblingRegistry:
                 # descriptive error.
                 return None, await SystemDisk.acquire(settings.data_dir)
         # If seeds are configured, workers only need to coordinate when they share fixed ports.
-        if parent is None or (settings.seeds and not settings._port_ranges()[0].first):
+        if parent is None or (settings.seeds and not port_ranges(settings)[0].first):
             return None, None
         try:
             directory = await _in_thread(lambda: _temporary_directory(parent, own, settings))

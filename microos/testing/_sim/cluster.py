@@ -22,6 +22,7 @@ from microos._storage.memory import MemoryDisk
 from microos._telemetry.log_record import kind_of
 from microos.service._service import Service
 from microos.settings import Settings
+from microos.settings._settings import uses_tokens
 from microos.testing._accounts import AccountAccess
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
@@ -181,7 +182,7 @@ class Cluster(AccountAccess):
         self._services = services
         self._middleware = middleware
         self._zones = zones
-        encrypted = self.settings.secret is not None or self.settings._uses_tokens
+        encrypted = self.settings.secret is not None or uses_tokens(self.settings)
         self._rules = ObservableNetwork(
             self._sim, fault_profile or FaultProfile(rare=False), encrypted=encrypted
         )
