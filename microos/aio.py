@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from operator import attrgetter
 from typing import Any, cast
 
 from microos._base.exports import dir_of_exports
 from microos._execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd
+from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.node_thread import NodeThread
 from microos._execution.portal.proxy import OnEntered, RunningBlock
+from microos._node.internals import record_exit
 from microos._node.node import Node, current_node
 from microos._startup.open import opener
 from microos.service._service import Service
@@ -69,6 +70,9 @@ def open(
         return NodeThread(manager, entered, done)
 
     block = AsyncioBlock(
-        start, attrgetter("_for_application"), abort=Node.abort_shutdown, on_exit=Node._record_exit
+        start,
+        lambda node: front_ends_of(node).node_for_application,
+        abort=Node.abort_shutdown,
+        on_exit=record_exit,
     )
     return cast(AbstractAsyncContextManager[Node, None], block)

@@ -18,16 +18,17 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from importlib import import_module
-from operator import attrgetter
 from typing import Any
 
 from microos._base.exports import PUBLIC_MODULES, dir_of_exports
 from microos._execution.current_node import hosting_node, lazy_nodes
 from microos._execution.handle import Handle
+from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.node_thread import NodeThread
 from microos._execution.portal.proxy import OnEntered, RunningBlock, handle_of
 from microos._execution.portal.threads import ThreadBlock
 from microos._node import node as _node
+from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._startup.open import opener
 from microos.service._service import Service
@@ -78,7 +79,10 @@ def open(
         return NodeThread(open_node(lambda portal, threads: threads), entered, done)
 
     return ThreadBlock(
-        start, attrgetter("_for_application"), abort=Node.abort_shutdown, on_exit=Node._record_exit
+        start,
+        lambda node: front_ends_of(node).node_for_application,
+        abort=Node.abort_shutdown,
+        on_exit=record_exit,
     )
 
 
@@ -136,7 +140,7 @@ def current_node() -> Any:
     Raises:
         RuntimeError: If no node is open, or if more than one node is open.
     """
-    return handle_of(_node.current_node())._for_threads
+    return front_ends_of(_node.current_node()).node_for_threads
 
 
 def __getattr__(name: str) -> Any:
@@ -193,14 +197,16 @@ class LazyNode:
 
     def _opened(self) -> Any:
         """Return the node, opening it first if necessary."""
-        host = handle_of(hosting_node.get()) if self._node is None else None
-        if host is not None and self._services and self._services[0] in host._services:
-            return host._for_threads  # The node's own code is running while it opens or closes.
+        hosting = handle_of(hosting_node.get()) if self._node is None else None
+        hosted = () if hosting is None else features_of(hosting).host.services
+        if self._services and self._services[0] in hosted:
+            # The node's own code is running while it opens or closes.
+            return front_ends_of(hosting).node_for_threads
         known = self._failure
         with self._lock:
             if self._failure is not None and self._failure is not known:
                 raise self._failure  # Another thread failed to open the node while we were waiting.
-            if self._node is not None and self._node._front_end._portal.has_ended:
+            if self._node is not None and front_ends_of(self._node).portal.has_ended:
                 block, self._block, self._node = self._block, None, None
                 assert block is not None
                 block.__exit__(None, None, None)  # Re-raises the exception that stopped the node.

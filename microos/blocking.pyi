@@ -46,7 +46,8 @@ from microos.metrics._metrics import ClusterMetric, ServiceCalls
 from microos.metrics._traffic import TrafficHistory
 from microos.monitor._findings import Finding
 from microos.monitor._inventory import Outage
-from microos.monitor._monitor import ClusterChecks, ClusterDenials, NodeHealth, ServiceHealth
+from microos.monitor._monitor import ClusterDenials, NodeHealth
+from microos.monitor._reports import ClusterChecks, ServiceHealth
 from microos.monitor._usage import ClusterUsage
 from microos.router._choice import SelectedInstance
 from microos.router._explain import RankedInstance
@@ -67,7 +68,9 @@ K = TypeVar("K", bound=str | bytes)
 S = TypeVar("S")
 Arguments = TypeVarTuple("Arguments")
 
-class Node:
+class NodeHandle: ...
+
+class Node(NodeHandle):
     discovery: Discovery
     router: Router
     routes: Routes

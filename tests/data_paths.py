@@ -17,4 +17,4 @@ def data_connections(node: Any) -> list[DataConnection]:
 
 def in_node_thread(node: Any, function: Callable[[], object]) -> None:
     """Schedule a function in a node's thread."""
-    handle_of(node)._portal.post(function)
+    handle_of(node)._front_ends.portal.post(function)

@@ -61,6 +61,7 @@ EXEMPT = {
     "db/_workers.py": ("*", "threads; the simulator uses databases that do not block"),
     "db/_database.py": ("*", "a lock between threads; uncontended in the simulator"),
     "http/": ("*", "a server for real clients"),
+    "integrations/": ("*", "real web frameworks and their workers"),
     "config/_sources.py": ("*", "real files and servers, in threads"),
     "log/_levels.py": ("*", "the loggers of the process; unused in the simulator"),
     "log/_file.py": ("*", "real files"),

@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct, field
 
+from microos._node.internals import features_of
 from microos.errors import MicroosError
 from microos.monitor._findings import Finding
 
@@ -231,7 +232,9 @@ async def failing_checks(caller: AdminCaller, service: str = "") -> list[CheckRe
     """Return the failing checks if the caller may read them, and update `caller.missing`."""
     if not caller.access.has_scope("health", "microos:service:read"):
         return []
-    found = await caller.node.monitor._failing_checks(caller.timeout / 4, service)
+    found = await features_of(caller.node).health_reports.failing_checks(
+        caller.timeout / 4, service
+    )
     caller.missing = tuple(sorted({*(caller.missing or ()), *found.missing}))
     return found.checks
 
@@ -253,12 +256,12 @@ def level_of(finding: Finding) -> HealthLevel:
 async def current_findings(node: Node) -> list[Finding]:
     """Return the findings for a view, which has already authorized its caller."""
     try:
-        with node._kernel.access.exempt():
+        with features_of(node).kernel.access.exempt():
             return await node.monitor.findings()
     except MicroosError as error:  # An untrusted client depends on a member for its findings.
         problem, now = (
             f"the cluster's health is unknown: {error}",
-            node._kernel.runtime.clock.wall(),
+            features_of(node).kernel.runtime.clock.wall(),
         )
         return [Finding("unknown", "warning", "cluster", "", problem, "ask a member instead", now)]
 

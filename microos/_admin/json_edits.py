@@ -17,6 +17,7 @@ import msgspec
 
 from microos._admin.output import json_text, to_jsonable
 from microos._base.codec import encode_in_order
+from microos._node.internals import features_of
 from microos._values import UNTYPED
 from microos._values.tags import PREFIX, UNSET, is_tag, resolve_tags, tag
 from microos.config._config import StoredValue
@@ -64,7 +65,7 @@ async def apply_edits(
         return encode_in_order(_merge(versions[base_version or latest], edited))
 
     # Comparing large documents would block the node's event loop.
-    data = await node._kernel.runtime.work(merge)
+    data = await features_of(node).kernel.runtime.work(merge)
     # An unconditional write would undo a concurrent change of a secret.
     return StoredValue(data), latest if may_contain_secrets(data) else None
 

@@ -26,6 +26,7 @@ from microos._base.version import microos_version
 from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
 from microos._cli.signals import StopRequests
+from microos._node.internals import features_of
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.log._file import RotatingLogFile
@@ -322,7 +323,7 @@ def _run(
     import trio
 
     from microos._cluster.statistics import QueueStatistics
-    from microos._node.node import same_loop_adapter
+    from microos._execution.portal.front_ends import same_loop_adapter
     from microos._startup.open import opener
     from microos.service._service import Service
 
@@ -340,7 +341,7 @@ def _run(
         return (QueueStatistics("log", log.queued, log.capacity, "drop_newest", log.dropped),)
 
     async def on_open(node: Node) -> None:
-        node._kernel.telemetry.add_queues(queues)
+        features_of(node).kernel.telemetry.add_queues(queues)
         for name, release in services:
             if "://" not in release:
                 node.discovery.announce(name, version=release)
@@ -431,8 +432,8 @@ async def serve(
                 nursery.start_soon(fail, node)
                 nursery.start_soon(leave, node)
                 await stopping.wait()
-                await node._kernel.shutdown.coordinate()
-                await node._kernel.shutdown.stop()
+                await features_of(node).kernel.shutdown.coordinate()
+                await features_of(node).kernel.shutdown.stop()
                 nursery.cancel_scope.cancel()
     if failures:
         return 1
@@ -448,8 +449,10 @@ async def _serving_http(server: Any, node: Any) -> AsyncIterator[None]:
         return
     import trio
 
-    node._http_address = str(server.address)
-    server.start(node._for_threads)
+    from microos._execution.portal.front_ends import front_ends_of
+
+    features_of(node).kernel.http_address = str(server.address)
+    server.start(front_ends_of(node).node_for_threads)
     log_node_event(record("info", "http.listening", {"address": str(server.address)}))
     try:
         yield

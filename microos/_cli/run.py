@@ -31,13 +31,15 @@ from microos._cli.supervisor import (
     describe_exit,
     exit_soon,
 )
+from microos._node.internals import features_of
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, SettingsError
 from microos.log._output import log_node_event, uninstall
 from microos.settings import Settings
 
 if TYPE_CHECKING:
-    from microos._node.node import AdapterFactory, Node
+    from microos._execution.portal.front_ends import AdapterFactory
+    from microos._node.node import Node
     from microos.service._service import Service
 
 PROGRAM = "microos run"
@@ -173,7 +175,7 @@ class ServiceProcess:
         # Imported here because a supervisor needs neither trio nor the node.
         import trio
 
-        from microos._node.node import same_loop_adapter
+        from microos._execution.portal.front_ends import same_loop_adapter
         from microos._startup.open import opener
         from microos.service._service import Service
 
@@ -206,7 +208,7 @@ class ServiceProcess:
 
             if link is not None:
                 link.report("opened")
-            node._kernel.tasks.spawn(report_ready)
+            features_of(node).kernel.tasks.spawn(report_ready)
 
         async def serve(make_adapter: AdapterFactory) -> int:
             try:
@@ -234,8 +236,9 @@ def choose_front_end(services: Sequence[Service], middleware: Sequence[Any] = ()
     modules that define them.
     """
     from microos._endpoints.types import is_async
+    from microos.service._service import declared_functions
 
-    functions = [*middleware, *(each for service in services for each in service._functions)]
+    functions = [*middleware, *declared_functions(services)]
     coroutines = [unwrap(function) for function in functions if is_async(function)]
     if not coroutines:
         return "threads"

@@ -68,6 +68,8 @@ class Kernel:
         self.settings = local.settings
         self.node_id = local.node_id
         self.name = local.name
+        self.http_address = ""
+        """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
         self.tasks = tasks = NodeTasks(runtime)
         self.telemetry = telemetry = NodeTelemetry(local, tasks)
         self.machines = MachineRegistry(telemetry)

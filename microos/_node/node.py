@@ -5,9 +5,7 @@ from __future__ import annotations
 import hmac
 import math
 from collections.abc import (
-    AsyncIterable,
     AsyncIterator,
-    Awaitable,
     Callable,
     Coroutine,
     Iterator,
@@ -15,91 +13,59 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import suppress
-from functools import partial
-from typing import Any, ParamSpec, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, ParamSpec, TypeVar, TypeVarTuple, overload
 
 import trio
 
 import microos.event
 from microos._base import limits
 from microos._base.arguments import require_seconds
-from microos._base.callbacks import do_nothing
-from microos._cluster.calls.outgoing import CallerStreams
-from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
-from microos._endpoints.endpoint import BoundContract, JsonContract, TypedContract
 from microos._endpoints.remote import (
     OPTION_NAMES,
     Caller,
-    CallOptions,
     call_options,
     contract_of,
     take_options,
 )
-from microos._endpoints.stream import Stream, call_with_arguments, wrap_iterators
+from microos._endpoints.stream import Stream
 from microos._execution import current_node as current
-from microos._execution.handle import Handle, any_thread, current_front_end, in_caller, in_node
-from microos._execution.portal.portal import Portal
-from microos._execution.portal.proxy import Adapter, SameLoopAdapter
+from microos._execution.handle import any_thread, in_caller, in_node
+from microos._execution.portal.front_ends import AdapterFactory, NodeHandle, same_loop_adapter
 from microos._execution.portal.threads import BlockingFrontEnd
-from microos._execution.scheduler import Scheduler, TaskScheduler
 from microos._node.backup import backup, restore
-from microos._node.node_service import node_service
-from microos._node.service_host import ServiceHost
+from microos._node.features import build_features
 from microos._security.access import ADMIN
-from microos._values import UNTYPED, Codec, codec_of
+from microos._values import UNTYPED
 from microos.auth._auth import Auth
-from microos.auth._driver import AuthDriver
 from microos.config._config import Config
 from microos.db._databases import Databases
 from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
 from microos.event._log import EventLog
-from microos.event._transient import MessageBus
 from microos.gossip.members import GossipMember
-from microos.kv._driver import StoreDriver
-from microos.kv._durable import DurableStore
-from microos.kv._engine_bucket import BucketEngines
-from microos.kv._gateway import StoreGateway
 from microos.kv._kv import Kv
-from microos.kv._losses import DataLossReporter
 from microos.log._logs import Logs
 from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
-from microos.monitor._engine import HealthEngine
-from microos.monitor._inventory_recorder import InventoryRecorder
 from microos.monitor._monitor import Monitor
-from microos.monitor._own_events import ClientEventSender
-from microos.monitor._platform_events import PlatformEvents
-from microos.router._middleware import filter_middleware
 from microos.router._router import Router
 from microos.router._routes import Routes
-from microos.router._selection import Fallback, InstanceSelector
-from microos.service._service import Service, service_records
-from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks
-from microos.sync._leader_task import LeaderTasks
+from microos.router._selection import Fallback
+from microos.service._service import Service
 from microos.sync._lock import Sync
-from microos.task._cron import schedule_tasks
-from microos.task._inspector import TaskInspector
 from microos.task._tasks import Tasks
-from microos.trace._traces import Traces
+from microos.trace._traces import TraceExporter, Traces
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
-AdapterFactory = Callable[[Portal, BlockingFrontEnd], Adapter]
-"""Creates the adapter that runs the application's callbacks."""
 
-
-def same_loop_adapter(portal: Portal, threads: BlockingFrontEnd) -> Adapter:
-    return SameLoopAdapter()
-
-
-class Node(Handle):
+class Node(NodeHandle):
     """This process's membership in a cluster, and the entry point to every feature.
 
     Don't instantiate this class; get a node from `microos.open`, `microos.aio.open` or
@@ -151,182 +117,41 @@ class Node(Handle):
         services: Sequence[Service] = (),
         middleware: Sequence[Callable[..., Any]] = (),
         make_adapter: AdapterFactory = same_loop_adapter,
+        exporters: Sequence[TraceExporter] = (),
     ) -> None:
         self._kernel = kernel
         self._token = trio.lowlevel.current_trio_token()
-        settings, runtime = kernel.settings, kernel.runtime
-        self._has_left = trio.Event()
-        self._http_address = ""
-        """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
 
-        self._portal = kernel.tasks.portal
-        threads = BlockingFrontEnd(self._portal, settings.rpc.threads, runtime.observe)
-        adapter = make_adapter(self._portal, threads)
-        runtime.loop.ping = adapter.ping
-        kernel.shutdown.leases.overdue.callbacks.append(self._portal.abandon_cleanups)
-        self._for_application = adapter.wrap(self)
-        """This node, wrapped for the application's front end."""
-        self._for_threads = threads.wrap(self)
-
-        self._create_features(services, middleware, adapter, threads)
+        portal = kernel.tasks.portal
+        threads = BlockingFrontEnd(portal, kernel.settings.rpc.threads, kernel.runtime.observe)
+        adapter = make_adapter(portal, threads)
+        super().__init__(portal, adapter, threads)
+        kernel.runtime.loop.ping = adapter.ping
+        kernel.shutdown.leases.overdue.callbacks.append(portal.abandon_cleanups)
         kernel.telemetry.add_queues(self._portal_queues)
 
-    def _open_loop_path(self, adapter: Adapter) -> HandlerRunner | None:
-        """Give the application's event loop a data path, and return the runner for its handlers."""
-        kernel, loop = self._kernel, getattr(adapter, "loop", None)
-        if loop is None or not getattr(adapter, "has_data_path", False):
-            is_simulated = kernel.paths.loop is not None
-            return HandlerRunner(adapter, self._for_application) if is_simulated else None
-        from microos._execution.asyncio_scheduler import AsyncioScheduler
-
-        scheduler = AsyncioScheduler(loop, self._portal, kernel.runtime.clock)
-        kernel.paths.open_in_loop(scheduler).calls.handlers.workers = scheduler
-        return HandlerRunner(SameLoopAdapter(), self._for_application, scheduler.handler_failure)
-
-    def _create_features(
-        self,
-        services: Sequence[Service],
-        middleware: Sequence[Callable[..., Any]],
-        adapter: Adapter,
-        threads: BlockingFrontEnd,
-    ) -> None:
-        """Create every feature, in dependency order. Nothing runs until the kernel starts."""
-        kernel = self._kernel
-        settings = kernel.settings
-        names = [service.name for service in services]
-
-        # Calls, in both directions.
-        self.discovery = Discovery(kernel)
-        self._services = (*services, node_service(kernel, self.discovery))
-        host = ServiceHost(
-            kernel,
-            self.discovery,
-            application=HandlerRunner(adapter, self._for_application),
-            threads=HandlerRunner(threads, self._for_threads),
-            in_loop=self._open_loop_path(adapter),
-            middleware=middleware,
-            services=services,
-        )
-        host.serve(self._services)
-        self._host = host
-        self.router = Router(
-            kernel,
-            self.discovery,
-            middleware=middleware,
-            timeout=settings.rpc.timeout,
-            zone=settings.ring.zone,
-            adapter=adapter,
-        )
-        self._calls = _CallStarter(kernel, self.router, middleware)
-
-        # Config, locks and accounts, which live in the Raft log. Documents are scoped by the
-        # configured name, because none would match the random suffix of a client's runtime name.
-        scopes = [*names, settings.name] if settings.name else names
-        self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
-        self.routes = Routes(kernel, self.router, self.config)
-        self.sync = Sync(kernel, settings.sync, kernel.name)
-        self._leader_tasks = LeaderTasks(kernel, self.sync)
-        self._auth = AuthDriver(kernel, settings.auth, kernel.name, names)
-        self.auth = Auth(kernel, self._auth)
-
-        # Buckets, which live in the ring, in the Raft log or on an external engine.
-        ring_store = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-        engines = None
-        if settings.kv.backend or settings.kv.backends:
-            engines = BucketEngines(kernel, ring_store)
-        durable_store = DurableStore(kernel, engines.require_embedded if engines else do_nothing)
-        losses = DataLossReporter(kernel, ring_store)
-        self.kv = Kv(
-            kernel, ring_store, durable_store, losses.machine, settings.kv.timeout, engines
-        )
-        if settings.ring.participate:
-            StoreGateway(kernel, ring_store, durable_store).serve()
-
-        # Messages, events and tasks. The last two need each other: a task travels as an event, and
-        # a delayed event waits in the task store.
-        self._subscribers = host.message_subscribers(self._services)
-        self._messages = MessageBus(kernel, self.discovery, self._subscribers)
-        self.events = Events(
-            kernel,
-            self._messages,
-            name=kernel.name,
-            origin=kernel.local.service or kernel.name,
-            tasks=lambda: self.tasks,
-        )
-        self.tasks = Tasks(kernel, self.events)
-        self._task_inspector = TaskInspector(self.tasks._store, self.sync._machine, self.discovery)
-
-        self.db = Databases(
-            kernel,
-            self.discovery,
-            self.router,
-            self.config,
-            self.events,
-            self._leader_tasks,
-            name=kernel.name,
-            offer=self._serve_builtin,
-        )
-
-        # Observability. The health engine reads every other feature, including the monitor, which
-        # in turn serves the engine's findings.
-        self.metrics = Metrics(kernel, self.statistics, self.kv, names)
-        primary_service = names[0] if names else ""
-        self.traces = Traces(kernel, self.kv, settings.trace, kernel.name, primary_service)
-        self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
-        self.history = History(kernel, self.statistics, self.kv, lambda: self.discovery._own)
-        self.monitor = Monitor(
-            kernel,
-            kernel.name,
-            self.discovery,
-            self.router,
-            host.checks(services),
-            lambda: self._health,
-            self.kv,
-        )
-        self._health = HealthEngine(self)
-        if not kernel.local.never_holds_log:
-            InventoryRecorder(kernel, self.discovery, self.monitor._inventory).start()
-        if settings.event.platform and settings.client:
-            ClientEventSender(kernel).start()
-        elif settings.event.platform:
-            PlatformEvents(kernel, self.events, kernel.name).start()
-
-        # The services' own background work.
-        self._leader_tasks.add(host.tasks(services))
-        for service in services:
-            for endpoint, durable in service._durable_subscribers:
-                add = self.tasks._add_worker if endpoint.is_task else self.events._add_consumer
-                add(durable, host.subscriber(endpoint))
-            self._leader_tasks.add(schedule_tasks(self._task_inspector, service._schedules))
-
-    def _serve_builtin(self, service: Service) -> None:
-        """Start serving a built-in service on the running node."""
-        self._host.serve([service])
-        own = HandlerRunner(SameLoopAdapter(), None)
-        clock = self._kernel.runtime.clock
-        self.monitor._checks.add(bind_checks([service], application=own, threads=own, clock=clock))
-        tasks = bind_leader_tasks([service], application=own, threads=own, clock=clock)
-        self._leader_tasks.add(tasks)
+        features = build_features(kernel, self._front_ends, services, middleware, exporters)
+        self._features = features
+        self._calls = features.calls
+        self.auth = features.auth
+        self.config = features.config
+        self.db = features.db
+        self.discovery = features.discovery
+        self.events = features.events
+        self.history = features.history
+        self.kv = features.kv
+        self.logs = features.logs
+        self.metrics = features.metrics
+        self.monitor = features.monitor
+        self.router = features.router
+        self.routes = features.routes
+        self.sync = features.sync
+        self.tasks = features.tasks
+        self.traces = features.traces
 
     def _portal_queues(self) -> tuple[QueueStatistics, ...]:
-        size, bound = self._portal.waiting, limits.PORTAL_BATCH
-        return (QueueStatistics("portal.requests", size, bound, "wait", 0),)
-
-    async def _start_services(self) -> None:
-        """Start the lifespan hooks and announce the services. The node must already be started."""
-        if self._host.lifespans is not None:
-            await self._host.lifespans.start()
-        for record in service_records(self._services):
-            self.discovery.announce(
-                record.name,
-                version=record.version,
-                host=record.host,
-                port=record.port,
-                labels=record.labels,
-                endpoints=record.endpoints,
-                schemas=record.schemas,
-                subscriptions=record.subscriptions,
-            )
+        waiting = self._front_ends.portal.waiting
+        return (QueueStatistics("portal.requests", waiting, limits.PORTAL_BATCH, "wait", 0),)
 
     # A `ParamSpec` can't be combined with further keywords, so options need overloads of their own.
     @overload
@@ -466,33 +291,6 @@ class Node(Handle):
             self._calls.start, call_options(timeout, key, node, version, labels, fallback)
         )
 
-    @any_thread
-    def _call_json(
-        self,
-        endpoint: str,
-        arguments: tuple[Any, ...],
-        *,
-        idempotent: bool,
-        timeout: float,
-        only: InstanceSelector | None,
-        stream_timeout: float = math.inf,
-        keywords: Mapping[str, Any] | None = None,
-    ) -> Coroutine[Any, Any, bytes] | Stream[bytes]:
-        """Call an endpoint with plain values, returning the result or each item as JSON.
-
-        Args:
-            timeout: Seconds to wait for a unary result.
-            stream_timeout: The maximum duration of a stream, in seconds.
-        """
-        service, _, function = endpoint.rpartition(".")
-        yields = "yields" in (self.discovery.schema(service, function) or {})
-        contract = JsonContract(endpoint, idempotent, yields, keywords=dict(keywords or {}))
-        if not yields:
-            return self.router._call(contract, arguments, timeout=timeout, only=only)
-        call = partial(self.router._call, contract, arguments, timeout=stream_timeout, only=only)
-        scheduler = self._kernel.calls.scheduler
-        return self._calls.stream(scheduler, endpoint, codec_of(bytes, endpoint), call)
-
     @in_caller
     async def publish(self, topic: str, message: Any) -> int:
         """Publish a transient message to all current subscribers of a topic (pub/sub).
@@ -515,7 +313,7 @@ class Node(Handle):
             LimitError: If the message is too large.
         """
         data = UNTYPED.encode(message, f"cannot publish to {topic!r}")
-        return await in_node(self._messages.publish(topic, data))
+        return await in_node(self._features.messages.publish(topic, data))
 
     @overload
     def subscribe(
@@ -561,7 +359,7 @@ class Node(Handle):
             1
             Message(topic='order.placed', value='o-1')
         """
-        return self._messages.subscribe(*patterns, type=type, group=group)
+        return self._features.messages.subscribe(*patterns, type=type, group=group)
 
     @property
     def id(self) -> str:
@@ -606,11 +404,6 @@ class Node(Handle):
         """The cluster's label."""
         return self._kernel.settings.cluster
 
-    @property
-    def _has_secret(self) -> bool:
-        """Whether the cluster has a secret, so that all its traffic is encrypted."""
-        return self._kernel.keyring is not None
-
     @any_thread
     def members(self) -> tuple[GossipMember, ...]:
         """Return all known members, including this node, sorted by ID. This does no I/O."""
@@ -640,16 +433,16 @@ class Node(Handle):
         clock = self._kernel.runtime.clock
         deadline = clock.now() + timeout
         await self._kernel.readiness.wait_ready(timeout)
-        has_consumers = any(service._durable_subscribers for service in self._services)
+        has_consumers = self._features.host.has_consumers
         if self._kernel.tasks.holds_application:
             has_consumers = False  # The caller is a lifespan hook, which the consumers wait for.
         with clock.timeout_at(deadline):
             if has_consumers:
                 await self.events._consumer_groups.wait_joined()
             await self._kernel.readiness.has_data.wait()
-            await self._auth.own_token.has_tried.wait()
-            if self._subscribers:
-                await self._messages.wait_handlers_known()
+            await self._features.auth_driver.own_token.has_tried.wait()
+            if self._features.host.has_message_subscribers:
+                await self._features.messages.wait_handlers_known()
         if has_consumers and (waiting := self.events._consumer_groups.waiting()):
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "
@@ -684,9 +477,6 @@ class Node(Handle):
         if self._kernel.shutdown.error is not None:
             raise self._kernel.shutdown.error
 
-    def _record_exit(self, error: BaseException | None) -> None:
-        self._kernel.members.health.record_exit(error)
-
     @any_thread
     def abort_shutdown(self) -> None:
         """Cut the shutdown short, without waiting for running handlers or the data handover.
@@ -704,11 +494,7 @@ class Node(Handle):
 
         Cancelling the wait has no side effects.
         """
-        await self._has_left.wait()
-
-    def _confirm_left(self) -> None:
-        """Wake any tasks that are blocked in `wait_left`."""
-        self._has_left.set()
+        await self._kernel.shutdown.leave_confirmed.wait()
 
     async def backup(
         self, *, events: bool = False, stale: bool = False, timeout: float = 10.0
@@ -768,7 +554,7 @@ class Node(Handle):
         await restore(
             self._kernel,
             self._event_log(),
-            self._auth.issuer.rejections,
+            self._features.auth_driver.issuer.rejections,
             data,
             allow_unauthenticated=allow_unauthenticated,
             timeout=timeout,
@@ -789,117 +575,6 @@ class Node(Handle):
 
     def __repr__(self) -> str:
         return f"<Node {self.name} {self.address} {self._kernel.readiness.reason() or 'ready'}>"
-
-
-class _CallStarter:
-    """Turns the arguments of `Node.call` into a coroutine or a `Stream` on the right data path."""
-
-    def __init__(
-        self, kernel: Kernel, router: Router, middleware: Sequence[Callable[..., Any]]
-    ) -> None:
-        self._kernel = kernel
-        self._router = router
-        self._has_middleware = bool(
-            filter_middleware("call", middleware) or filter_middleware("attempt", middleware)
-        )
-
-    def start(
-        self,
-        contract: TypedContract,
-        arguments: tuple[Any, ...],
-        keywords: dict[str, Any],
-        options: CallOptions,
-        assumed_options: tuple[str, ...],
-    ) -> Any:
-        """Return the coroutine or the `Stream` for a call. This runs in the caller's thread."""
-        timeout, key, only = options
-        front_end = current_front_end.get()
-        if front_end is not None and front_end.is_blocking:
-            arguments = wrap_iterators(arguments, front_end)
-            if keywords:
-                wrapped = wrap_iterators((*keywords.values(),), front_end)
-                keywords = dict(zip(keywords, wrapped, strict=True))
-        values, stream = contract.without_stream(arguments, keywords)
-        if keywords or assumed_options or self._has_middleware:
-            contract = cast(TypedContract, BoundContract(contract, keywords, assumed_options))
-        if stream is None and not contract.yields:
-            return self._call_unary(contract, values, timeout, key, only)
-        return self._call_streaming(contract, values, stream, timeout, key, only)
-
-    def _call_streaming(
-        self,
-        contract: TypedContract,
-        values: tuple[Any, ...],
-        stream: AsyncIterable[Any] | None,
-        timeout: float | None,
-        key: str | None,
-        only: InstanceSelector | None,
-    ) -> Any:
-        if timeout is None and contract.timeout is None:
-            timeout = math.inf
-        path = self._kernel.paths.for_streams(current_front_end.get())
-        scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
-
-        def route(*call: Any, streams: CallerStreams) -> Coroutine[Any, Any, Any]:
-            return self._router._call_on(path, *call, timeout, key, only, streams)
-
-        call: Callable[..., Any] = route
-        if stream is not None:
-            encode = contract.encode_item
-            call = partial(call_with_arguments, scheduler, contract.name, stream, encode, call)
-        if not contract.yields:
-            return _send_stream(scheduler, contract, values, call, self._has_middleware)
-        if self._has_middleware:
-            # Middleware operates on decoded values, so leave the encoding to the router.
-            call = partial(call, contract, values)
-        else:
-            call = partial(call, contract.encoded, (contract.encode(values),))
-        return self.stream(scheduler, contract.name, contract.result_codec, call)
-
-    @in_caller
-    async def _call_unary(
-        self,
-        contract: TypedContract,
-        arguments: tuple[Any, ...],
-        timeout: float | None,
-        key: str | None,
-        only: InstanceSelector | None,
-    ) -> Any:
-        run, call = self._kernel.paths.run, self._router._call_on
-        if self._has_middleware:
-            return await run(call, contract, arguments, timeout, key, only, None, needs_loop=True)
-        body = contract.encode(arguments)
-        return contract.decode(await run(call, contract.encoded, (body,), timeout, key, only, None))
-
-    def stream(
-        self, scheduler: Scheduler, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]
-    ) -> Stream[T]:
-        """Return a stream of the items that `call(streams=...)` produces."""
-        results = ItemReceiver[T](
-            name,
-            codec.hint,
-            scheduler=scheduler,
-            idle=self._kernel.settings.rpc.idle,
-            at_caller=True,
-            decode=codec.decode,
-        )
-        begin = partial(call, streams=CallerStreams(None, results))
-        return Stream(begin, results)
-
-
-@in_caller
-async def _send_stream(
-    scheduler: TaskScheduler,
-    contract: TypedContract,
-    arguments: tuple[Any, ...],
-    call: Callable[..., Any],
-    has_middleware: bool,
-) -> Any:
-    """Make a call that takes a stream and returns a single value."""
-    if has_middleware:
-        return await scheduler.enter(call(contract, arguments))
-    body = contract.encode(arguments)
-    return contract.decode(await scheduler.enter(call(contract.encoded, (body,))))
 
 
 def current_node() -> Node:

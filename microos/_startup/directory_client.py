@@ -9,7 +9,8 @@ from pathlib import Path
 import trio
 
 from microos._admin.client import ControlClient
-from microos._node.node import AdapterFactory, Node
+from microos._execution.portal.front_ends import AdapterFactory
+from microos._node.node import Node
 from microos.errors import NoMemberError, UnavailableError, UncertainError
 
 CONTROL_TIMEOUT = 2.0

@@ -1,12 +1,23 @@
-"""The implementation of `microos.open`.
+"""Opens a node, which is what `microos.open` and its asyncio and blocking variants do.
 
-    async with microos.open(seeds=["10.0.0.1:7946"]) as node:
-        await node.wait_ready()
+A node starts in these steps, each of which is a function or a call in this module:
 
-`open` validates the settings, opens the node's files, starts the kernel (`_cluster/kernel.py`) and
-attaches the features to the kernel. When the block exits, the node is stopped. `open_in_runtime`
-runs a node in a caller-supplied runtime, as the simulator requires. `opener` is shared with the
-front ends that don't run under trio, `microos.aio` and `microos.blocking`.
+1. `opener` validates the arguments and settles the settings, in the caller's thread. With asyncio
+   or threads, the rest runs in a new thread (`_execution/portal/node_thread.py`).
+2. `_open_on_this_machine` locks the data directory, or finds the sibling worker that has, chooses
+   the node's address, and creates the `Runtime`: the real clock, network and disk.
+3. `open_in_runtime` builds the node. The simulator enters here, with a runtime of its own.
+   - `open_local_node` reads the node's identity and its Raft log, and binds its ports.
+   - `Kernel` builds membership, calls and the replicated log (`_cluster/kernel.py`).
+   - `Node` builds the front ends, and the features on top of the kernel (`_node/features.py`).
+   - `Kernel.start` starts the tasks that all of those have registered. Nothing ran until now.
+   - `ServiceHost.start` announces the services, unless they have lifespan hooks.
+4. `_wait_for_cluster` gives the node a moment to join, so that it is usable at once.
+5. `_as_open_node` makes it the process's `current_node()`. Lifespan hooks run now, because they may
+   use the cluster, and their services are announced once they have yielded.
+
+When the block exits, the steps are undone in reverse order, and step 3 first runs the graceful
+shutdown (`_cluster/shutdown/sequence.py`).
 """
 
 from __future__ import annotations
@@ -17,9 +28,17 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Iterator,
     Sequence,
 )
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -37,14 +56,17 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
 from microos._cluster.port import avoid_seed_port, choose_host
 from microos._cluster.runtime import Runtime, system
-from microos._endpoints.types import is_async
 from microos._execution import current_node as current
+from microos._execution.portal.blocked_loop import BlockedLoopDetector
+from microos._execution.portal.front_ends import AdapterFactory, front_ends_of, same_loop_adapter
 from microos._execution.portal.node_thread import check_system
-from microos._execution.portal.proxy import handle_of
 from microos._net.network import StreamListener
 from microos._net.system import LocalListener
-from microos._node.node import AdapterFactory, Node, same_loop_adapter
+from microos._node.features import Features
+from microos._node.internals import features_of, record_exit
+from microos._node.node import Node
 from microos._security.access import POLICY_LOAD_TIMEOUT
+from microos._startup.directory_client import open_through_directory
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter, log_event
@@ -69,6 +91,7 @@ from microos.settings._settings import (
     with_join_token,
     with_lan_preset,
 )
+from microos.trace._traces import TraceExporter
 
 if TYPE_CHECKING:
     from microos._cluster.workers.siblings import SiblingRegistry
@@ -144,6 +167,24 @@ def open(
     return cast(AbstractAsyncContextManager[Node, None], open_for(same_loop_adapter))
 
 
+@dataclass(frozen=True, kw_only=True)
+class _OpenRequest:
+    """The validated arguments of `open`."""
+
+    settings: Settings
+    services: Sequence[Service]
+    middleware: Sequence[Callable[..., Any]]
+    observe: Callable[[str, object], None]
+    must_connect: bool
+    """Whether to fail if no member responds, as a client without seeds does."""
+    may_share: bool
+    """Whether the application's other processes may share the node's directory."""
+    key_store: OpenKeyStore | None
+    """Holds the credential that the clients on this machine share, if they use a join token."""
+    credential_dir: Path | None
+    """The data directory through which this process shares the user credential."""
+
+
 def opener(
     services: Sequence[Service],
     seeds: Sequence[str],
@@ -178,7 +219,8 @@ def opener(
     else:
         chosen = settings.replace(**given)
     was_networked = is_networked(settings or chosen)
-    must_connect, key_store = False, None
+    must_connect = False
+    key_store = None
     credential_dir = member_dir or chosen.data_dir  # A client's settings lose their `data_dir`.
     if chosen.client:
         must_connect = not chosen.seeds and chosen.join_token is None
@@ -195,8 +237,6 @@ def opener(
             )
         member = member or os.environ.get("MICROOS_NODE", "")  # det: only without seeds
         if must_connect and "/" in member:
-            from microos._startup.directory_client import open_through_directory  # Rarely needed.
-
             reopen = partial(opener, services, (), chosen, middleware, observe, client)
             return partial(open_through_directory, member, chosen.cluster, reopen)
         chosen = client_settings(chosen, member)
@@ -205,18 +245,17 @@ def opener(
         chosen = with_lan_preset(chosen)
     chosen.validate()
     check_system()
-    report = _make_observer(observe)
-    return partial(
-        _open_system,
-        chosen,
-        report,
-        services,
-        middleware,
-        must_connect,
-        may_share,
-        key_store,
-        credential_dir,
+    request = _OpenRequest(
+        settings=chosen,
+        services=services,
+        middleware=middleware,
+        observe=_make_observer(observe),
+        must_connect=must_connect,
+        may_share=may_share,
+        key_store=key_store,
+        credential_dir=credential_dir,
     )
+    return partial(_open_on_this_machine, request)
 
 
 def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
@@ -240,127 +279,150 @@ def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[s
 
 
 @asynccontextmanager
-async def _open_system(  # det: closed by its own `async with`
-    settings: Settings,
-    observe: Callable[[str, object], None],
-    services: Sequence[Service],
-    middleware: Sequence[Callable[..., Any]],
-    must_connect: bool,
-    may_share: bool,
-    key_store: OpenKeyStore | None,
-    credential_dir: Path | None,
-    make_adapter: AdapterFactory,
+async def _open_on_this_machine(  # det: closed by its own `async with`
+    request: _OpenRequest, make_adapter: AdapterFactory
 ) -> AsyncIterator[Node]:
+    """Run a node on the real clock, network and disk until the block exits."""
     if not trio.lowlevel.in_trio_run():
         raise RuntimeError(
             "microos.open must be called under trio; use microos.aio.open with asyncio or "
             "microos.blocking.open in synchronous code, or start the application with "
             "trio.run(main)"
         )
-    node = None
+    settings = request.settings
+    services = request.services
+    kernel: Kernel | None = None
 
     def keep_in_use(disk: SystemDisk) -> None:
         # Application threads may still be running under a lease. Mark the data directory as in use,
         # so that the next process to open it doesn't expire the sessions that back those leases.
-        if node is not None and not node._kernel.shutdown.leases.has_code_ended:
+        if kernel is not None and not kernel.shutdown.leases.has_code_ended:
             disk.keep_in_use()
 
     async with AsyncExitStack() as stack:
-        disk, siblings = await _enter_directory(stack, settings, services, may_share=may_share)
+        disk, siblings = await _enter_directory(
+            stack, settings, services, may_share=request.may_share
+        )
         if disk is not None:
             stack.callback(keep_in_use, disk)
-        clock, sharing = SystemClock(), None
-        is_shared = siblings is not None and disk is not None
+        is_extra_worker = siblings is not None and disk is None
+
+        clock = SystemClock()
         runtime = system(
             clock,
             disk or MemoryDisk().attach(),
-            observe,
-            data_dir=credential_dir,
-            is_shared=is_shared,
-            is_worker=may_share and _is_worker_with_fixed_ports(settings),
+            request.observe,
+            data_dir=request.credential_dir,
+            is_shared=siblings is not None and disk is not None,
+            is_worker=request.may_share and _is_worker_with_fixed_ports(settings),
         )
         known_peers = partial(_known_peers, runtime.disk, siblings)
         settings = await choose_host(settings, known_peers, runtime.observe)
-        if settings.trace.zipkin:
-            from microos.trace._export import verify_zipkin  # Most nodes export no traces.
-
-            await runtime.work(partial(verify_zipkin, settings.trace.zipkin))
         if settings.client:
             settings = avoid_seed_port(settings, needs_port=bool(services))
+
+        sharing = None
         if siblings is not None:
-            from microos._cluster.workers.sharing import DirectorySharing
+            from microos._cluster.workers.sharing import DirectorySharing  # Only members need it.
 
             role = services[0].name if services else ""
-            sharing = DirectorySharing(siblings, settings, partial(_run_member, observe, role))
-            settings = sharing.observer_settings() if disk is None else sharing.member_settings
-        # Some CLI commands need the Raft log, so only the member that owns the data directory
-        # serves the control socket.
-        has_socket = sharing is None or is_shared
-        # Lifespan hooks may use the cluster, so they start after the node has joined it.
-        has_hooks = any(service._resources for service in services)
+            run_member = partial(_run_member, request.observe, role)
+            sharing = DirectorySharing(siblings, settings, run_member)
+            settings = sharing.observer_settings() if is_extra_worker else sharing.member_settings
+
+        # The exporters outlive the node, which stores traces until it has left.
+        exporters = await _start_exporters(stack, settings, runtime)
+
         async with open_in_runtime(
             runtime,
             settings,
             services,
-            middleware,
+            request.middleware,
             make_adapter,
             stop=True,
-            has_socket=has_socket,
-            key_store=key_store,
-            starts_services=not has_hooks,
+            # Some CLI commands need the Raft log, so only the member that owns the data directory
+            # serves the control socket.
+            has_socket=not is_extra_worker,
+            key_store=request.key_store,
+            exporters=exporters,
+            defers_lifespans=True,
         ) as node:
+            features = features_of(node)
+            kernel = features.kernel
             # Avoid trio's system tasks, whose exceptions crash the whole run as internal errors.
-            clock.spawn = node._kernel.tasks.spawn
+            clock.spawn = kernel.tasks.spawn
             if not current.nodes:
                 names = [(service.name, service.version) for service in services]
                 identify(node.name, names[0] if names else None)
-            handlers = {
-                endpoint.handler.__code__: endpoint.name
-                for service in services
-                for endpoint in service._endpoints.values()
-                if is_async(endpoint.handler)
-            }
-            if handlers and node._for_application is node:
-                from microos._execution.portal.blocked_loop import BlockedLoopDetector
-
-                node._kernel.tasks.spawn(BlockedLoopDetector(handlers, runtime.observe).run)
+            _watch_for_blocked_loop(node)
             if sharing is not None:
-                await sharing.start(node._kernel)
-                node._kernel.shutdown.coordinator = partial(sharing.prepare_stop, node._kernel)
-            if settings.client:
-                await _connect(node, settings, must_connect=must_connect)
-            elif sharing is not None and disk is None:
-                with suppress(NoQuorumError):  # The node logs what it is waiting for.
-                    await node._kernel.readiness.wait_ready(
-                        CONNECT_TIMEOUT if sharing.member_settings.seeds else SIBLING_TIMEOUT
-                    )
-            else:
-                await _join(node)
-            if settings.trace.zipkin or settings.trace.otlp:
-                # Imported lazily because most nodes export no traces.
-                from microos.trace._export import exporters_of
+                await sharing.start(kernel)
+                kernel.shutdown.coordinator = partial(sharing.prepare_stop, kernel)
 
-                node.traces._exporters = exporters_of(settings.trace, runtime.observe)
-                for exporter in node.traces._exporters:
-                    stack.callback(exporter.stop)  # The node stores traces until it has left.
-            current.register_node(node._for_application)
-            metrics = partial(_metrics_of, node)
-            process_registry.node_sources.append(metrics)
-            node.metrics._siblings = lambda: [handle_of(each)._kernel for each in current.nodes]
-            recorders.append(node._kernel.telemetry.recorder)
-            node._kernel.tasks.spawn(node.logs._levels.run)
-            process = forks.process
+            await _wait_for_cluster(features, request, is_extra_worker=is_extra_worker)
+
             try:
-                if has_hooks:
-                    await node._start_services()
-                yield node
+                with _as_open_node(node):
+                    if features.host.has_lifespans:
+                        await features.host.start()
+                    yield node
             finally:
-                if process != forks.process and node._for_application is node:
-                    forks.exit_child(sys.exception())
-                process_registry.node_sources.remove(metrics)
-                recorders.remove(node._kernel.telemetry.recorder)
-                current.unregister_node(node._for_application)
-                await node._kernel.shutdown.coordinate()
+                await kernel.shutdown.coordinate()
+
+
+async def _start_exporters(
+    stack: AsyncExitStack, settings: Settings, runtime: Runtime
+) -> Sequence[TraceExporter]:
+    """Start the trace exporters that the settings ask for. They stop when `stack` unwinds."""
+    if not (settings.trace.zipkin or settings.trace.otlp):
+        return ()
+    from microos.trace._export import exporters_of, verify_zipkin  # It loads an HTTP client.
+
+    if settings.trace.zipkin:
+        await runtime.work(partial(verify_zipkin, settings.trace.zipkin))
+    exporters = exporters_of(settings.trace, runtime.observe)
+    for exporter in exporters:
+        stack.callback(exporter.stop)
+    return exporters
+
+
+def _shares_event_loop(node: Node) -> bool:
+    """Return whether the application runs in the node's own event loop, as it does with trio."""
+    return front_ends_of(node).node_for_application is node
+
+
+def _watch_for_blocked_loop(node: Node) -> None:
+    """Report any `async def` handler that blocks the node's own event loop."""
+    features = features_of(node)
+    handlers = features.host.async_handler_names()
+    if handlers and _shares_event_loop(node):
+        detector = BlockedLoopDetector(handlers, features.kernel.runtime.observe)
+        features.kernel.tasks.spawn(detector.run)
+
+
+@contextmanager
+def _as_open_node(node: Node) -> Iterator[None]:
+    """Connect a node to what the whole process shares: `current_node`, metrics, spans and logs."""
+    features = features_of(node)
+    recorder = features.kernel.telemetry.recorder
+    for_application = front_ends_of(node).node_for_application
+    metrics = partial(_metrics_of, node)
+    process = forks.process
+
+    current.register_node(for_application)
+    process_registry.node_sources.append(metrics)
+    recorders.append(recorder)
+    features.kernel.tasks.spawn(node.logs._levels.run)
+    try:
+        with features.metric_reporter.reporting_process():
+            yield
+    finally:
+        if process != forks.process and _shares_event_loop(node):
+            # This is a forked child, which must not stop its parent's node.
+            forks.exit_child(sys.exception())
+        process_registry.node_sources.remove(metrics)
+        recorders.remove(recorder)
+        current.unregister_node(for_application)
 
 
 def _is_worker_with_fixed_ports(settings: Settings) -> bool:
@@ -382,7 +444,8 @@ async def _enter_directory(
 
     The directory lock and the shared state are released when `stack` unwinds.
     """
-    siblings, disk = None, None
+    siblings = None
+    disk = None
     # With join tokens, every node must be admitted individually, so worker processes can't share a
     # data directory.
     if may_share and not settings.client and not uses_tokens(settings):
@@ -435,8 +498,9 @@ async def _run_member(
     clock = SystemClock()
     runtime = system(clock, disk, observe_once, data_dir=settings.data_dir, is_shared=True)
     async with open_in_runtime(runtime, settings, stop=True, has_socket=True, role=role) as member:
-        clock.spawn = member._kernel.tasks.spawn
-        await body(member._kernel)
+        kernel = features_of(member).kernel
+        clock.spawn = kernel.tasks.spawn
+        await body(kernel)
 
 
 def _metrics_of(node: Node) -> Sequence[MetricFamily]:
@@ -444,20 +508,34 @@ def _metrics_of(node: Node) -> Sequence[MetricFamily]:
     if trio.lowlevel.in_trio_run():
         return node.metrics.collect()
     try:
-        return node._for_threads.metrics.collect()  # type: ignore[no-any-return]
+        return front_ends_of(node).node_for_threads.metrics.collect()  # type: ignore[no-any-return]
     except UnavailableError:
         return ()
 
 
-async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> None:
-    """Wait briefly for a client to find the cluster, so that it is usable immediately.
+async def _wait_for_cluster(
+    features: Features, request: _OpenRequest, *, is_extra_worker: bool
+) -> None:
+    """Wait briefly for the node to join its cluster, so that it is usable immediately."""
+    if request.settings.client:
+        await _connect(features, request.settings, must_connect=request.must_connect)
+    elif is_extra_worker:
+        timeout = CONNECT_TIMEOUT if request.settings.seeds else SIBLING_TIMEOUT
+        with suppress(NoQuorumError):  # The node logs what it is waiting for.
+            await features.kernel.readiness.wait_ready(timeout)
+    else:
+        await _join(features.kernel)
+
+
+async def _connect(features: Features, settings: Settings, *, must_connect: bool) -> None:
+    """Wait for a client to find the cluster.
 
     Raises:
         NoMemberError: If `must_connect` is set and no member responded in time.
     """
     try:
-        await node._kernel.readiness.wait_ready(CONNECT_TIMEOUT)
-        await node._auth.own_token.wait_tried(POLICY_LOAD_TIMEOUT)
+        await features.kernel.readiness.wait_ready(CONNECT_TIMEOUT)
+        await features.auth_driver.own_token.wait_tried(POLICY_LOAD_TIMEOUT)
     except NoQuorumError as error:
         if must_connect:
             start = (
@@ -466,19 +544,19 @@ async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> Non
                 else ""
             )
             raise NoMemberError(
-                f"the client could not find a cluster: {node._kernel.readiness.reason()}; "
+                f"the client could not find a cluster: {features.kernel.readiness.reason()}; "
                 f"{start}specify seed addresses with seeds=[...] or the MICROOS_SEEDS environment "
                 "variable",
                 reason="none_usable",
             ) from error
 
 
-async def _join(node: Node) -> None:
-    """Wait briefly for a member to join its cluster, so that it is usable immediately.
+async def _join(kernel: Kernel) -> None:
+    """Wait for a member to join its cluster.
 
     If no seed responds, return early, because this node may be the first one to start.
     """
-    kernel, clock = node._kernel, node._kernel.runtime.clock
+    clock = kernel.runtime.clock
     deadline = clock.now() + CONNECT_TIMEOUT
     while not (
         kernel.readiness.is_ready or kernel.readiness.seeds_exhausted or clock.now() > deadline
@@ -498,7 +576,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
     has_socket: bool = False,
     key_store: OpenKeyStore | None = None,
     role: str = "",
-    starts_services: bool = True,
+    exporters: Sequence[TraceExporter] = (),
+    defers_lifespans: bool = False,
 ) -> AsyncIterator[Node]:
     """Run a node in the given runtime until the block exits.
 
@@ -511,9 +590,10 @@ async def open_in_runtime(  # det: closed by its own `async with`
             client nodes.
         key_store: Holds the credential that the clients on this machine share.
         role: The start of a generated node name. Defaults to the name of the first service.
-        starts_services: If false, the caller must call `Node._start_services`.
+        exporters: Receive every trace that the node stores.
+        defers_lifespans: If true and a service has lifespan hooks, the caller must start the
+            `ServiceHost`.
     """
-
     settings = with_join_token(settings)
 
     def listen_locally(address: Address) -> StreamListener | None:
@@ -526,10 +606,11 @@ async def open_in_runtime(  # det: closed by its own `async with`
             return None
 
     service = services[0].name if services else ""
-    kernel = Kernel(
-        await open_local_node(runtime, settings, service, listen_locally, key_store, role)
-    )
-    nursery_open, block_ended, stopped = trio.Event(), trio.Event(), trio.Event()
+    local = await open_local_node(runtime, settings, service, listen_locally, key_store, role)
+    kernel = Kernel(local)
+    nursery_open = trio.Event()
+    block_ended = trio.Event()
+    stopped = trio.Event()
     tasks: trio.Nursery
     has_started = False
 
@@ -549,7 +630,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 tasks.cancel_scope.cancel()
 
     try:
-        node = Node(kernel, services, middleware, make_adapter)
+        node = Node(kernel, services, middleware, make_adapter, exporters)
+        host = features_of(node).host
         control = ControlConnections(node, runtime.clock, kernel.access)
         kernel.transport.links.on_control = control.serve
         kernel.telemetry.add_queues(control.queues)
@@ -559,11 +641,11 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 await nursery_open.wait()
                 await kernel.start(tasks)
                 has_started = True
-                if starts_services:
-                    await node._start_services()
+                if not (defers_lifespans and host.has_lifespans):
+                    await host.start()
                 yield node
             except Exception as failure:
-                node._record_exit(failure)
+                record_exit(node, failure)
                 raise
             finally:
                 block_ended.set()

@@ -9,12 +9,12 @@ subscribers (`event/_transient.py`) and at least once to each consumer group
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property, partial
+from functools import partial
 from itertools import accumulate
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 import msgspec
 
@@ -28,6 +28,7 @@ from microos.errors import RejectedError, UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
 from microos.event._delegated import DelegatedOperations, GroupInfo
+from microos.event._failures import EventFailures
 from microos.event._group_machine import DeleteGroup, FailingAction, GroupMachine
 from microos.event._lag import LagMeter
 from microos.event._log import EventLog
@@ -50,12 +51,9 @@ from microos.event._topic import (
     is_broker_topic,
     require_read,
 )
-from microos.event._topic_handle import Topic
+from microos.event._topic_handle import DelayStore, Topic
 from microos.event._transient import MessageBus, MessageSubscriber
 from microos.event._writer import TIMEOUT, EventWriter
-
-if TYPE_CHECKING:
-    from microos.event._failures import EventFailures
 
 T = TypeVar("T")
 
@@ -81,14 +79,14 @@ class Events(Handle):
         self,
         kernel: Kernel,
         messages: MessageBus,
+        groups: GroupMachine,
+        delays: DelayStore,
         *,
         name: str,
         origin: str,
-        tasks: Callable[[], Any],
     ) -> None:
         """`origin` labels published events with the service name, or else the node name."""
-        self._tasks = tasks
-        """Returns `node.tasks`, which stores delayed events and belongs to a higher layer."""
+        self._delays = delays
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
@@ -98,7 +96,9 @@ class Events(Handle):
         self._writer = EventWriter(kernel, self._store, self._broker, messages, origin)
         self._append, self._record = self._writer.append, self._writer.record
         self._reads = StoreReads(kernel, self._store, self._broker)
-        self._consumer_groups = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
+        self._consumer_groups = ConsumerGroups(
+            kernel, groups, self._store, name, self._publish_dead_letter
+        )
         if self._log is not None:
             self._log.on_expired = self._consumer_groups.expired
         self._delegated = DelegatedOperations(
@@ -111,8 +111,11 @@ class Events(Handle):
         )
         self._name = name
         self._lag = LagMeter(self._consumer_groups.machine, self._reads, self._broker)
+        scan = partial(PageIterator, self._reads)
+        self._failures = EventFailures(
+            kernel, self._store, self._broker, groups, name, self._append, scan
+        )
         if not kernel.settings.client:
-            _ = self._failures  # A member serves these operations to untrusted clients.
             kernel.telemetry.add_cluster_metrics("consumer_lag", self._lag.collect)
 
     def _add_consumer(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
@@ -120,15 +123,6 @@ class Events(Handle):
         self._consumer_groups.add(consumer)
         if self._broker is not None and any(map(is_broker_topic, declared.patterns)):
             self._consumer_groups.add(self._broker.consumer(consumer))
-
-    @cached_property
-    def _failures(self) -> EventFailures:
-        from microos.event._failures import EventFailures  # Few clients need this module.
-
-        machine, scan = self._consumer_groups.machine, partial(PageIterator, self._reads)
-        return EventFailures(
-            self._kernel, self._store, self._broker, machine, self._name, self._append, scan
-        )
 
     @overload
     def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
@@ -147,7 +141,7 @@ class Events(Handle):
             ValueError: If `topic` is not a valid name or pattern.
         """
         check_patterns([topic])
-        return Topic(topic, type, self._writer, self._reads, self._tasks)
+        return Topic(topic, type, self._writer, self._reads, self._delays)
 
     # Publishing.
 

@@ -125,6 +125,7 @@ class ConsumerGroups:
     def __init__(
         self,
         kernel: Kernel,
+        machine: GroupMachine,
         store: EventStore,
         name: str,
         publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
@@ -133,7 +134,7 @@ class ConsumerGroups:
         self.store = store
         self.name = name
         self.publish_dead_letter = publish_dead_letter
-        self.machine = GroupMachine()
+        self.machine = machine
         kernel.machines.register(self.machine, self._on_event)
         kernel.machines.audit_trails.append(lambda: self.machine.audit)
         self.consumers: list[GroupConsumer] = []

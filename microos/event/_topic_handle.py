@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from collections.abc import Mapping, Sequence
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -27,6 +27,16 @@ from microos.event._writer import TIMEOUT, EventWriter
 T = TypeVar("T")
 
 
+class DelayStore(Protocol):
+    """Keeps delayed events until they are due. `task/_delayed_events.py` implements it."""
+
+    def due_time(self, delay: Duration | None, at: Instant | None) -> float:
+        """Return the Unix time at which an event is due, or 0 if it is due immediately."""
+
+    async def store(self, records: Sequence[EventRecord], due: float, timeout: float) -> list[str]:
+        """Store events for the leader to publish at a Unix time, and return their IDs."""
+
+
 class Topic(Handle, Generic[T]):
     """A typed handle for publishing and subscribing to durable events on one topic.
 
@@ -43,13 +53,13 @@ class Topic(Handle, Generic[T]):
     """
 
     def __init__(
-        self, name: str, type: Any, writer: EventWriter, reads: StoreReads, tasks: Callable[[], Any]
+        self, name: str, type: Any, writer: EventWriter, reads: StoreReads, delays: DelayStore
     ) -> None:
         self.name: str = name
         """The topic name or pattern that this handle was created with."""
         self._writer = writer
         self._reads = reads
-        self._tasks = tasks
+        self._delays = delays
         self._codec: Codec[T] = codec_of(type, f"topic {name!r}")
 
     @in_caller
@@ -174,7 +184,7 @@ class Topic(Handle, Generic[T]):
             )
             for i, value in enumerate(values)
         ]
-        due = 0.0 if delay is None and at is None else self._tasks()._due_time(delay, at)
+        due = 0.0 if delay is None and at is None else self._delays.due_time(delay, at)
         if not due and self._writer.is_in_broker(self.name):
             paths = self._writer._kernel.paths
             return await paths.run(self._store, records, timeout, needs_loop=True)
@@ -201,8 +211,7 @@ class Topic(Handle, Generic[T]):
     ) -> list[str]:
         self._writer.require_write(self.name)
         if due and records:
-            ids: list[str] = await self._tasks()._delay_events(records, due, timeout)
-            return ids
+            return await self._delays.store(records, due, timeout)
         records = [*map(self._writer.with_id, records)]
         scheduler = None if path is None else path.scheduler
         positions = await self._writer.append(self.name, records, timeout, scheduler=scheduler)

@@ -44,6 +44,7 @@ from microos._admin.operations import operations
 from microos._base.limits import KIB, MIB
 from microos._base.networks import client_of
 from microos._execution.portal.proxy import handle_of
+from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._security.web_request import peer_of
 from microos._telemetry.span_recorder import current_span, internal_work
@@ -152,7 +153,7 @@ def create_app(node: Any = None) -> Starlette:
 
     def ready() -> Response:
         found = get_node()
-        readiness = found.monitor._readiness()
+        readiness = features_of(found).health_reports.readiness()
         # A check's note may be the text of an exception, so it requires authentication.
         checks = [
             {"service": check.service, "name": check.name, "state": check.state}
@@ -175,7 +176,7 @@ def create_app(node: Any = None) -> Starlette:
 
     def page(request: Request) -> Response:
         try:
-            provider = _handle_of_node(get_node())._auth.issuer.provider
+            provider = features_of(_handle_of_node(get_node())).auth_driver.issuer.provider
         except (MicroosError, RuntimeError):  # The page reports this with its first API request.
             provider = None
         return _response(console.page(provider))
@@ -315,7 +316,7 @@ class OAuthApp:
             body = await read_body(request, FORM_MAX)
             if "x-forwarded-for" in request.headers:
                 node = await run_in_threadpool(lambda: _handle_of_node(self._get_node()))
-                proxies = node._kernel.settings.http.trusted_proxies
+                proxies = features_of(node).kernel.settings.http.trusted_proxies
                 request = Request(forwarded_scope(request.scope, proxies))
         except LimitError as error:
             return _failure(error)

@@ -32,6 +32,8 @@ from microos._admin.operations import operations
 from microos._admin.parameters import UnixTime
 from microos._admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._base.codec import DECODE_ERRORS
+from microos._execution.portal.front_ends import front_ends_of
+from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._security.access import Actor
 from microos._telemetry.log_record import log_event
@@ -127,7 +129,7 @@ class HttpCaller(AdminCaller):
 
     @classmethod
     def from_request(cls, node: Node, request: ApiRequest) -> HttpCaller:
-        kernel = node._kernel
+        kernel = features_of(node).kernel
         timeout = READ_TIMEOUT if request.method in ("GET", "HEAD") else WRITE_TIMEOUT
         caller = cls(node, kernel.runtime.clock, kernel.access, timeout, request.token)
         caller.headers, caller.path = request.headers, request.path
@@ -143,7 +145,7 @@ class HttpCaller(AdminCaller):
         # calling account.
         if who.identity is not None and operation.is_mutation and operation.resource != "call":
             log_event(
-                self.node._kernel.telemetry.emit,
+                features_of(self.node).kernel.telemetry.emit,
                 "info",
                 "auth.change_allowed",
                 account=who.identity.name,
@@ -154,7 +156,7 @@ class HttpCaller(AdminCaller):
 
     def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the node's thread, and block until it has finished."""
-        result: T = self.node._for_threads._front_end.run(coroutine)
+        result: T = front_ends_of(self.node).threads.run(coroutine)
         return result
 
 
@@ -333,7 +335,7 @@ class StreamReader:
         self._sender, self._receiver = trio.open_memory_channel[Any](STREAM_BUFFER)
         caller.send = self._sender.send
         caller.started = partial(self._sender.send, self._STARTED)
-        self.cancel = caller.node._portal.send(self._produce(), lambda: None).cancel
+        self.cancel = front_ends_of(caller.node).portal.send(self._produce(), lambda: None).cancel
 
     def read(self, timeout: float) -> bytes:
         """Block until events are available, and return them encoded as server-sent events.

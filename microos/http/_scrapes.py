@@ -9,6 +9,7 @@ from typing import Any
 
 from microos._admin.operations import operations
 from microos._cluster.workers.siblings import parent_server
+from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._telemetry.metric_registry import registry
 from microos.errors import UnauthorizedError
@@ -39,7 +40,7 @@ def scrape_cluster(
     scope: Mapping[str, Any], headers: Mapping[str, str], get_node: Callable[[], Any], node: Node
 ) -> RawResponse:
     """Collect the cluster's metrics in the node's thread, and render them in the calling one."""
-    access, timeout = node._kernel.access, TIMEOUT_MAX
+    access, timeout = features_of(node).kernel.access, TIMEOUT_MAX
     with suppress(ValueError):
         timeout = min(timeout, max(TIMEOUT_MIN, float(headers.get(TIMEOUT_HEADER, "")) / 3))
     caller = HttpCaller.from_request(node, ApiRequest("GET", "", "", headers, {}, {}))

@@ -7,6 +7,7 @@ from typing import Annotated
 from microos import blocking
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
+from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.proxy import handle_of
 from microos._node.node import Node, current_node
 
@@ -44,7 +45,9 @@ NodeDep = Annotated[Node, Depends(get_node)]
 
 
 async def _get_blocking_node(node: NodeDep) -> object:
-    return getattr(handle_of(node), "_for_threads", node)  # A test may have substituted a fake.
+    if not isinstance(handle_of(node), Node):
+        return node  # A test has substituted a fake.
+    return front_ends_of(node).node_for_threads
 
 
 BlockingNodeDep = Annotated[blocking.Node, Depends(_get_blocking_node)]

@@ -18,8 +18,9 @@ from weakref import WeakKeyDictionary
 from microos._base.arguments import require_bool, require_seconds
 from microos._base.exceptions import importable_name
 from microos._execution.current_node import current_node
-from microos._execution.portal.portal import CANCELLED, Portal, interruption_error
-from microos._execution.portal.proxy import handle_of
+from microos._execution.portal.front_ends import front_ends_of
+from microos._execution.portal.portal import CANCELLED, interruption_error
+from microos._execution.portal.proxy import SameLoopAdapter, handle_of
 from microos._execution.portal.threads import is_thread_abandoned
 from microos._values import Codec, hints_of, storage_codec_of
 from microos.kv._cache import CacheLookup, ResultCache
@@ -43,9 +44,6 @@ class _CachingNode(Protocol):
     """What a cached function uses of a `Node`, which is defined in a higher layer."""
 
     kv: Kv
-    _portal: Portal
-    _for_application: Any
-    _for_threads: Any
 
 
 class CachedFunction(Protocol[P, R_co, Done_co]):
@@ -233,7 +231,7 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
         if (result := results.find_near(node, key)) is not _MISS:
             return result
         with results.lookup(node, key) as lookup:
-            in_node = node._for_threads._front_end.run
+            in_node = front_ends_of(node).threads.run
             while (data := in_node(lookup.find())) is not None:
                 with suppress(Exception):
                     return results.codec.decode(data)
@@ -246,22 +244,22 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 
     def run(operation: _Operation) -> None:
         node = handle_of(current_node())
-        node._for_threads._front_end.run(operation(results.cache_of(node)))
+        front_ends_of(node).threads.run(operation(results.cache_of(node)))
 
     return call, run
 
 
 async def _in_node(node: _CachingNode, coroutine: Coroutine[Any, Any, R]) -> R:
-    front_end = getattr(node._for_application, "_front_end", None)
-    if front_end is not None and front_end.owns_running_loop():
+    front_end: Any = front_ends_of(node).application
+    if not isinstance(front_end, SameLoopAdapter) and front_end.owns_running_loop():
         return await front_end.run(coroutine)  # type: ignore[no-any-return]
-    if node._portal.is_in_node_thread():
+    if front_ends_of(node).portal.is_in_node_thread():
         return await coroutine
     # Async Django and Flask views use a node that was opened with the blocking API. Import lazily,
     # because trio applications don't need asyncio.
     from microos._execution.portal.event_loop import run_from_any_loop
 
-    result: R = await run_from_any_loop(node._portal, coroutine)
+    result: R = await run_from_any_loop(front_ends_of(node).portal, coroutine)
     return result
 
 
@@ -311,7 +309,7 @@ class _CachedResults:
         return storage_codec_of(hints_of(annotated)["return"], self.name)
 
     def cache_of(self, node: _CachingNode) -> ResultCache:
-        node._portal.check_process()
+        front_ends_of(node).portal.check_process()
         cache = self._caches.get(node)
         if cache is None:
             cache = self._caches[node] = node.kv._cache(
@@ -371,10 +369,10 @@ class _CachedResults:
                 lookup.has_failed = True
             raise
         finally:
-            if node._portal.is_in_node_thread():
+            if front_ends_of(node).portal.is_in_node_thread():
                 lookup.close()
             elif not lookup.is_settled:
-                node._portal.post(lookup.close)
+                front_ends_of(node).portal.post(lookup.close)
 
 
 def _is_scalar(value: Any) -> bool:

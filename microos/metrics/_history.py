@@ -11,7 +11,6 @@ also sends its new outgoing calls to the archive (`_archive.py`), where they out
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import get_args
 
@@ -23,12 +22,12 @@ from microos._base.version import microos_version
 from microos._cluster.calls.broadcast import ClusterQuery, preferred_members
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
-from microos._cluster.statistics import NodeStatistics
 from microos._execution.handle import Handle
 from microos._telemetry.durations import FAILED, REJECTED
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.process_metrics import cpu_time
 from microos._telemetry.span import CANCELLED
+from microos.discovery._discovery import Discovery
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
@@ -154,19 +153,16 @@ class History(Handle):
     def __init__(
         self,
         kernel: Kernel,
-        statistics: Callable[[], NodeStatistics],
         kv: Kv,
-        services: Callable[[], Collection[str]],
+        discovery: Discovery,
     ) -> None:
         """Don't instantiate this class; use `node.history`."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._statistics = statistics
         self._points = PointStore()
         self._names: dict[str, set[str]] = {"rpc": set(), "http": set()}
         """The outgoing endpoints and the HTTP routes that are tracked individually."""
-        self._services = services
-        """Returns the names of this node's services."""
+        self._discovery = discovery
         self._batches: deque[HistoryBatch] = deque(maxlen=POINTS)
         self._sent = self._archived = 0
         """The numbers of the last batches that were sent, and that were acknowledged."""
@@ -251,7 +247,7 @@ class History(Handle):
                 return
 
     def _batches_after(self, number: int) -> CallerBatches:
-        services = [name for name in self._services() if not is_internal(name)]
+        services = [name for name in self._discovery._own if not is_internal(name)]
         return CallerBatches(
             self._kernel.name,
             self._kernel.local.boot,
@@ -324,7 +320,7 @@ class History(Handle):
             version=microos_version(),
             uptime=self._clock.now() - self._started,
             memory=resident_memory(),
-            applied=self._statistics().raft_applied_index,
+            applied=self._kernel.statistics().raft_applied_index,
             running={name: count for name, count in running.items() if not is_internal(name)},
             points=self._points.read(query),
             latest=encode_in_order(self._batches_after(0)),

@@ -7,9 +7,8 @@ include the counts of processes that have exited (`_ledger.py`).
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
+from functools import partial
 
 import msgspec
 
@@ -17,7 +16,6 @@ from microos._base.clock import next_second
 from microos._base.exceptions import error_from_name
 from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.kernel import Kernel
-from microos._cluster.statistics import NodeStatistics
 from microos._execution.handle import Handle
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FAILED, OK
@@ -26,12 +24,17 @@ from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import MetricFamily, Sample, process_registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
-from microos.kv._kv import Kv
+from microos.metrics._process import prometheus_client_counts
+from microos.metrics._reporter import MetricReporter
+from microos.metrics._reports import (
+    ClusterReport,
+    MetricPurpose,
+    MetricRequest,
+    SeriesValue,
+    upscale,
+)
+from microos.metrics._totals import SeriesTotal
 from microos.metrics._traffic import CHECKPOINT, GATHER, service_of
-
-if TYPE_CHECKING:
-    from microos.metrics._reporter import MetricReporter
-    from microos.metrics._reports import ClusterReport, MetricPurpose, SeriesValue
 
 READ_SCOPE = "microos:metrics:read"
 
@@ -142,14 +145,11 @@ class Metrics(Handle):
     def __init__(
         self,
         kernel: Kernel,
-        statistics: Callable[[], NodeStatistics],
-        kv: Kv,
-        services: Sequence[str],
+        reporter: MetricReporter,
     ) -> None:
         """Don't instantiate this class; use `node.metrics`."""
         self._clock = kernel.runtime.clock
         self._registry = kernel.telemetry.metrics
-        self._statistics = statistics
         self._registry.add_source(self._node_metrics)
         self._delay = Histogram(
             "microos_loop_delay_seconds",
@@ -158,34 +158,25 @@ class Metrics(Handle):
         )
         kernel.tasks.on_start(self._measure_delay)
         self._kernel = kernel
-        self._kv = kv
-        self._services = services
-        self._siblings: Callable[[], Sequence[Kernel] | None] = lambda: None
-        """Returns the application's open nodes, or None if this node isn't one of them."""
+        self._reporter = reporter
         self._checkpointed: list[float] = []
-        # The reports are decoded later, so that their types needn't be imported at startup.
+        # The reports stay encoded, so that each can be validated on its own.
         self._query = ClusterQuery[msgspec.Raw](
             kernel,
             METRICS,
-            lambda call: self._reporter.respond(call),
+            reporter.respond,
             msgspec.Raw,
             "metrics.cluster",
             READ_SCOPE,
-            attribute=lambda report, client: self._reporter.attribute(report, client),
+            attribute=reporter.attribute,
             while_draining=True,
         )
         if not kernel.settings.client:
             for serve in (kernel.calls.serve, kernel.gateway.serve):
-                serve(GATHER, lambda call: self._reporter.gather_for_client(self._query, call))
-                serve(CHECKPOINT, lambda call: self._reporter.record_for_client(call))
+                serve(GATHER, partial(reporter.gather_for_client, self._query))
+                serve(CHECKPOINT, reporter.record_for_client)
         kernel.tasks.on_start(self._checkpoint_while_busy)
         kernel.shutdown.on_leave(self._store_final_counts)
-
-    @cached_property
-    def _reporter(self) -> MetricReporter:
-        from microos.metrics._reporter import MetricReporter  # Not needed at startup.
-
-        return MetricReporter(self._kernel, self._kv, self._services, lambda: self._siblings())
 
     async def _measure_delay(self) -> None:
         """Measure event loop lag once a second."""
@@ -202,11 +193,9 @@ class Metrics(Handle):
             if each.name in _TRAFFIC or not each.name.startswith("microos_")
         ]
         values: list[SeriesValue] = []
-        if self._siblings() is not None:
+        if self._reporter.reports_process:
             metrics += list(process_registry.by_name.values())
             if "prometheus_client" in sys.modules:
-                from microos.metrics._process import prometheus_client_counts
-
                 values += (
                     v for each in prometheus_client_counts().values() for v in each.series.values()
                 )
@@ -229,7 +218,7 @@ class Metrics(Handle):
     async def _store_final_counts(self) -> None:
         kernel = self._kernel
         # An idle node that never reported holds no slot, and the last node has no ring left.
-        if not (kernel.members.staying() and ("_reporter" in vars(self) or self._activity())):
+        if not (kernel.members.staying() and (self._reporter.has_reported or self._activity())):
             return
         deadline = self._clock.now() + FINAL_TIMEOUT
         with kernel.quorum_probe.until_cluster_gone(), self._clock.timeout_at(deadline):
@@ -248,8 +237,6 @@ class Metrics(Handle):
         self, purpose: MetricPurpose, timeout: float, name: str = ""
     ) -> ClusterReport:
         """Like `_gather`, for a request that the HTTP server has authorized."""
-        from microos.metrics._reports import MetricRequest
-
         return await self._reporter.gather(self._query, MetricRequest(purpose, name), timeout)
 
     def collect(self) -> list[MetricFamily]:
@@ -276,8 +263,6 @@ class Metrics(Handle):
             ValueError: If no node reports the metric, if nodes report conflicting types for it, or
                 if it lacks one of the given labels.
         """
-        from microos.metrics._totals import SeriesTotal
-
         name = name.removesuffix("_total")
         report = await self._gather("query", timeout, name)
         known = [each for instance in report.instances for each in instance.metrics.values()]
@@ -311,8 +296,6 @@ class Metrics(Handle):
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
         """
-        from microos.metrics._reports import upscale
-
         report = await self._gather("query", timeout, "microos_rpc_duration_seconds")
         endpoints: dict[str, EndpointCalls] = {}
         for (_, pairs), value in report.series():
@@ -331,7 +314,7 @@ class Metrics(Handle):
 
     def _node_metrics(self) -> Iterator[MetricFamily]:
         """Yield the node's statistics as metrics."""
-        found = self._statistics()
+        found = self._kernel.statistics()
         for name, help, value in (
             ("ready", "1 if the node is ready, else 0.", found.ready),
             ("leader", "1 if the node leads the Raft group, else 0.", found.leader == found.name),

@@ -90,6 +90,11 @@ class ProcessShare:
         return collector_states({"application": False})
 
 
+open_nodes: dict[Kernel, None] = {}
+"""The nodes that the application has open in this process, oldest first."""
+
+os.register_at_fork(after_in_child=open_nodes.clear)
+
 _shares: dict[tuple[int, bytes], ProcessShare] = {}
 _lock = threading.Lock()
 os.register_at_fork(

@@ -9,11 +9,10 @@ metrics describe. An untrusted client also needs one for its queries.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import cached_property, partial
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from math import inf
-from typing import TYPE_CHECKING
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -36,10 +35,12 @@ from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.gossip.members import GossipMember
 from microos.kv._kv import Kv
+from microos.metrics._ledger import BUCKET, MetricLedger
 from microos.metrics._process import (
     ProcessShare,
     claim_share,
     merge_by_name,
+    open_nodes,
     provisional_share,
     with_process_labels,
 )
@@ -58,9 +59,6 @@ from microos.metrics._reports import (
     without_invalid,
 )
 from microos.metrics._traffic import CHECKPOINT, GATHER
-
-if TYPE_CHECKING:
-    from microos.metrics._ledger import MetricLedger
 
 CHECKPOINT_TIMEOUT = 1.5
 """Seconds for one attempt to store a checkpoint."""
@@ -84,32 +82,42 @@ class MetricReporter:
         kernel: Kernel,
         kv: Kv,
         services: Sequence[str],
-        siblings: Callable[[], Sequence[Kernel] | None],
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._kv = kv
+        self._ledger = MetricLedger(kernel, kv._internal_bucket(BUCKET, bytes))
         self._services = tuple(services) or (kernel.local.service,) * bool(kernel.local.service)
         self._sequence = 0
         self._reusable = -inf, b""
         self._unrecorded_until = -inf
         self._share: ProcessShare | None = None
-        self._siblings = siblings
+        self.reports_process = False
+        """Whether the application opened this node, which then reports the process's metrics."""
 
-    @cached_property
-    def _ledger(self) -> MetricLedger:
-        from microos.metrics._ledger import BUCKET, MetricLedger  # Most clients never need it.
+    @property
+    def has_reported(self) -> bool:
+        """Whether this node has made a report, and may therefore hold an instance slot."""
+        return self._sequence > 0
 
-        return MetricLedger(self._kernel, self._kv._internal_bucket(BUCKET, bytes))
+    @contextmanager
+    def reporting_process(self) -> Iterator[None]:
+        """Share the reporting of the process's metrics with the other nodes inside such a block."""
+        self.reports_process = True  # This outlasts the block, for the node's final counts.
+        open_nodes[self._kernel] = None
+        try:
+            yield
+        finally:
+            open_nodes.pop(self._kernel, None)
 
     # This node's own metrics.
 
     def _process_share(self) -> ProcessShare | None:
         """Return the metrics of the process, unless another of its nodes reports them."""
         kernel = self._kernel
-        siblings, cluster_id = self._siblings(), kernel.local.cluster_id
-        if siblings is None:
+        if not self.reports_process:
             return None
+        siblings = list(open_nodes)
+        cluster_id = kernel.local.cluster_id
         if cluster_id:
             first = next((each for each in siblings if each.local.cluster_id == cluster_id), kernel)
             self._share = claim_share(kernel, first)

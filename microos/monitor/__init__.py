@@ -11,13 +11,12 @@ if TYPE_CHECKING:
     from microos.monitor._findings import Finding, FindingLink
     from microos.monitor._inventory import Outage
     from microos.monitor._monitor import (
-        ClusterChecks,
         ClusterDenials,
         Denial,
         Monitor,
         NodeHealth,
-        ServiceHealth,
     )
+    from microos.monitor._reports import ClusterChecks, ServiceHealth
     from microos.monitor._usage import ClusterUsage, HandlerUsage, ResourceUsage
 
 __all__ = [

@@ -85,14 +85,13 @@ class CheckRunner:
         name: The node's name.
     """
 
-    def __init__(self, kernel: Kernel, name: str, checks: Sequence[BoundCheck]) -> None:
+    def __init__(self, kernel: Kernel, name: str) -> None:
         self._kernel = kernel
         self._name = name
         self._running: list[_RunningCheck] = []
-        self.add(checks)
 
     def add(self, checks: Sequence[BoundCheck]) -> None:
-        """Schedule additional checks, deferring their first run until the node has started."""
+        """Schedule checks, deferring their first run until the node has started."""
         for each in checks:
             running = _RunningCheck(self._kernel, self._name, *each, self._announce)
             self._running.append(running)

@@ -103,8 +103,8 @@ class HealthEngine:
 
     def __init__(self, node: HealthSources) -> None:
         self._node = node
-        self._kernel = node._kernel
-        self._clock = node._kernel.runtime.clock
+        self._kernel = node.kernel
+        self._clock = node.kernel.runtime.clock
         self._lock = trio.Lock()
         self._snapshots: deque[ClusterSnapshot] = deque(maxlen=2)
         """Earlier snapshots, at least `TREND_SPACING` apart."""
@@ -164,7 +164,7 @@ class HealthEngine:
         while self._kernel.transport.links.me().age < SETTLE_TIME:
             with suppress(MicroosError):
                 if (
-                    self._node.statistics().ready
+                    self._kernel.statistics().ready
                     and not self._node.kv.statistics().under_replicated
                 ):
                     return
@@ -217,7 +217,7 @@ class HealthEngine:
         reports: dict[str, ReachabilityReport] = {}
         with suppress(MicroosError):  # The nodes are reported as untested.
             wait = PROBE_WAIT_FACTOR * timeout
-            reports = await self._node.monitor._probe_network(unreached, wait)
+            reports = await self._node.reports.probe_network(unreached, wait)
         # A node that was stopped or restarted in the meantime wasn't expected to respond.
         after = self._processes()
         changed = {name for name, _ in before ^ after}

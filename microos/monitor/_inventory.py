@@ -254,6 +254,10 @@ class Inventory:
         """Convert a time on the node's monotonic clock to Unix time."""
         return self._clock.wall() - (self._clock.now() - at)
 
+    def outages(self) -> tuple[Outage, ...]:
+        """Return the services that have no instances, and the voters that are down."""
+        return (*self.service_outages(), *self.voter_outages())
+
     def service_outages(self) -> Iterator[Outage]:
         """Yield the expected services that have no instances, sorted by name. Thread-safe."""
         expected, losses, now = self.machine.services, dict(self.losses), self._clock.now()

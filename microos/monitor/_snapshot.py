@@ -13,7 +13,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 import msgspec
 import trio
@@ -38,10 +38,10 @@ from microos.kv._kv import Kv
 from microos.kv._losses import DataLoss
 from microos.metrics._history import History
 from microos.monitor._checks import CheckResult
-from microos.monitor._inventory import Outage
-from microos.monitor._monitor import Monitor, ServiceHealth
+from microos.monitor._inventory import Inventory, Outage
 from microos.monitor._reachability import ReachabilityReport
 from microos.monitor._recent_calls import RecentCalls, recent_calls
+from microos.monitor._reports import HealthReports, ServiceHealth
 from microos.monitor._symptoms import Symptoms, read_symptoms
 from microos.monitor._usage import ResourceUsage, UsageAndSymptoms
 from microos.settings import MonitorSettings, SyncSettings
@@ -62,20 +62,19 @@ STARTUP_GRACE = 10.0
 """Seconds for which a new client may be unready or unresponsive without being reported."""
 
 
-class HealthSources(Protocol):
-    """The features of a `Node` that a snapshot is read from."""
+class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
+    """The parts of a node that a snapshot is read from."""
 
-    _kernel: Kernel
-    _task_inspector: TaskInspector
+    kernel: Kernel
     auth: Auth
     discovery: Discovery
     events: Events
     history: History
+    inventory: Inventory
     kv: Kv
-    monitor: Monitor
+    reports: HealthReports
     sync: Sync
-
-    def statistics(self) -> NodeStatistics: ...
+    task_inspector: TaskInspector
 
 
 class NodeSnapshot(msgspec.Struct, frozen=True):
@@ -184,7 +183,8 @@ async def take_snapshot(
         timeout: Seconds after which a node is considered unresponsive.
         earlier: A snapshot from some seconds ago, if there is one.
     """
-    kernel, clock = node._kernel, node._kernel.runtime.clock
+    kernel = node.kernel
+    clock = kernel.runtime.clock
     started_at, settled = clock.wall(), _settled_nodes(kernel)
     deadline = clock.now() + timeout + DEADLINE_MARGIN
     fields: dict[str, Any] = {}
@@ -194,7 +194,7 @@ async def take_snapshot(
 
     async def read_nodes() -> None:
         nonlocal ended
-        responses, _ = await node.monitor._symptoms_query.collect(b"", timeout)
+        responses, _ = await node.reports.symptoms_query.collect(b"", timeout)
         reports.update(responses)
         ended = clock.wall()
 
@@ -208,7 +208,7 @@ async def take_snapshot(
         groups, tasks = await node.events._all_groups(), TaskReading(0.0)
         fields["groups"] = _with_task_backlogs(groups, tasks)
         if kernel.log.has_leader:
-            tasks = fields["tasks"] = await node._task_inspector.summarize_all(timeout)
+            tasks = fields["tasks"] = await node.task_inspector.summarize_all(timeout)
         fields["groups"] = found = _with_task_backlogs(groups, tasks)
         return found
 
@@ -228,7 +228,7 @@ async def take_snapshot(
             fields["unmoved_buckets"] = tuple(filter(node.kv._is_external, usage.buckets))
 
     async def read_checks() -> None:
-        fields["checks"] = tuple((await node.monitor._failing_checks(timeout)).checks)
+        fields["checks"] = tuple((await node.reports.failing_checks(timeout)).checks)
 
     async def read(what: str, reader: Callable[[], Awaitable[None]]) -> None:
         unknown[what] = f"no response within {timeout:g} s"
@@ -263,7 +263,7 @@ async def take_snapshot(
     ]
     # After disaster recovery, the lost replica owners are missing from the member list, so only
     # the inventory may still know their names.
-    outages = node.monitor.outages()
+    outages = node.inventory.outages()
     names = {outage.node_id: outage.name for outage in outages}
     lost = RingAdvert(participate=True, durable=True)
     unlisted = owners - {member.node_id for member in kernel.members.all()}
@@ -277,13 +277,13 @@ async def take_snapshot(
         if change.crashed:
             crashes.setdefault(change.service, []).append(change.time)
     return ClusterSnapshot(
-        node.statistics(),
+        kernel.statistics(),
         tuple(nodes),
         time=clock.wall(),
         locks=() if kernel.log.is_stale else tuple(node.sync._usage()),
         lock_settings=kernel.settings.sync,
         thresholds=kernel.settings.monitor,
-        services=node.monitor.services(),
+        services=node.reports.services(),
         has_tokens=bool(node.auth.cluster.machines()),
         has_secret=kernel.settings.secret is not None,
         cluster_label=kernel.settings.cluster,

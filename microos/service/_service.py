@@ -36,7 +36,6 @@ from microos._base.types import Address
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
 from microos._endpoints.remote import DECLARATION
-from microos._endpoints.types import is_async
 from microos._security.access import check_scope_name
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
 from microos.errors import LimitError
@@ -247,19 +246,6 @@ class Service:
         if health:
             service.check(health_check(f"{url.rstrip('/')}/{health.lstrip('/')}"))
         return service
-
-    @property
-    def _uses_threads(self) -> bool:
-        """Whether any of the service's functions needs a worker thread."""
-        return not all(map(is_async, self._functions))
-
-    @property
-    def _functions(self) -> list[Callable[..., Any]]:
-        """The handlers, health checks, leader tasks and lifespan hooks declared so far."""
-        functions = [endpoint.handler for endpoint in self._endpoints.values()]
-        functions += [check.function for check in self._checks.values()]
-        functions += [task.function for task in self._leader_tasks.values()]
-        return functions + [resource._function for resource in self._resources]
 
     @overload
     def rpc(self, handler: H, /) -> H: ...
@@ -842,6 +828,17 @@ class Service:
 
     def __repr__(self) -> str:
         return f"<Service {self.name} {self.version}: {', '.join(self._endpoints)}>"
+
+
+def declared_functions(services: Iterable[Service]) -> list[Callable[..., Any]]:
+    """Return the handlers, health checks, leader tasks and lifespan hooks declared so far."""
+    functions: list[Callable[..., Any]] = []
+    for service in services:
+        functions += [endpoint.handler for endpoint in service._endpoints.values()]
+        functions += [check.function for check in service._checks.values()]
+        functions += [task.function for task in service._leader_tasks.values()]
+        functions += [resource._function for resource in service._resources]
+    return functions
 
 
 def service_records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:

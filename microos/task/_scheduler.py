@@ -83,6 +83,10 @@ class TaskScheduler:
         self._unclaimed: set[str] = set()
         """The functions with due tasks but no workers, whose service may merely be starting."""
         self._warned_at: dict[object, float] = {}
+
+    def start(self) -> None:
+        """Register with the kernel, which runs the scheduler once it has started."""
+        kernel = self._kernel
         kernel.telemetry.subscribe(BecameLeader, self._on_elected)
         kernel.telemetry.subscribe(GroupChanged, self._on_group_changed)
         kernel.tasks.on_start(self._run)

@@ -8,41 +8,32 @@ A task is stored first (`_machine.py`). The leader publishes it as an event once
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from math import inf
-from numbers import Real
 from typing import Any, Generic, ParamSpec, TypeVar, TypeVarTuple, overload
-
-import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
-from microos._base.codec import encode
 from microos._cluster.kernel import Kernel
 from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.remote import DECLARATION, take_options
 from microos._execution.handle import Handle, any_thread, in_caller, in_node
 from microos._values import UNTYPED
-from microos._values.times import Duration, Instant, to_seconds, to_unix_time
+from microos._values.times import Duration, Instant
 from microos.errors import (
     ConflictError,
     LimitError,
-    MicroosError,
     RejectedError,
     RemoteError,
     UncertainError,
 )
-from microos.event._events import Events
-from microos.event._record import EventRecord
-from microos.event._store import in_batches
-from microos.event._topic import DurableSubscription, check_task_name
-from microos.event._transient import MessageSubscriber
+from microos.event._topic import check_task_name
 from microos.router._error_classes import restore
-from microos.task._machine import CancelTask, DelayEvent, EnqueueTask, RetryTask
-from microos.task._record import FINISHED, TIME_MAX, TaskStatus, decode_error
+from microos.task._machine import CancelTask, EnqueueTask, RetryTask
+from microos.task._record import FINISHED, TaskStatus, decode_error
 from microos.task._store import POLL_WAIT, FoundTask, TaskLookup, TaskStore
-from microos.task._worker import TaskWorker
+from microos.task._submission import due_time, new_id, quota_error
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -54,7 +45,6 @@ TIMEOUT = 5.0
 RESPONSE_GRACE = 1.0
 """Seconds beyond its timeout for which `result` waits for a member to report the task's state."""
 
-ID_BYTES = 12
 
 OPTION_NAMES = frozenset({"id", "delay", "at", "timeout"})
 
@@ -75,18 +65,10 @@ class Tasks(Handle):
         995
     """
 
-    def __init__(self, kernel: Kernel, events: Events) -> None:
+    def __init__(self, kernel: Kernel, store: TaskStore) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._groups = events._consumer_groups
-        self._store = TaskStore(kernel, self._groups.machine)
-        if not kernel.settings.client:
-            from microos.task._scheduler import TaskScheduler  # Clients never lead.
-
-            TaskScheduler(self._store, events)
-
-    def _add_worker(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
-        self._groups.add(TaskWorker(self._store, self._groups, declared, subscriber))
+        self._store = store
 
     # A `ParamSpec` can't be combined with further keywords, so options need overloads of their own.
     @overload
@@ -191,7 +173,7 @@ class Tasks(Handle):
         if id != "":
             _check_id(id)
         require_seconds("timeout", timeout)
-        due = self._due_time(delay, at)
+        due = due_time(self._clock, delay, at)
         if len(body) > limits.TASK_VALUE_MAX:
             raise LimitError(
                 f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
@@ -209,7 +191,7 @@ class Tasks(Handle):
     async def _enqueue(
         self, contract: TypedContract, body: bytes, own_id: str, due: float, timeout: float
     ) -> TaskHandle[Any]:
-        name, id = contract.name, own_id or self._new_id()
+        name, id = contract.name, own_id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
             context = span.encode_event_context()
@@ -223,7 +205,7 @@ class Tasks(Handle):
                     id=id,
                 ) from error
             if verdict == "full":
-                raise _quota_error(f"cannot enqueue {name}")
+                raise quota_error(f"cannot enqueue {name}")
             if verdict == "conflict":
                 raise ConflictError(
                     f"cannot enqueue {name}: the ID {id!r} belongs to a task with a different "
@@ -252,59 +234,6 @@ class Tasks(Handle):
         """
         _check_id(id)
         return TaskHandle(self._store, id, None if task is None else _contract_of(task))
-
-    # Delayed events.
-
-    async def _delay_events(
-        self, records: Sequence[EventRecord], due: float, timeout: float
-    ) -> list[str]:
-        """Store events for the leader to publish at a Unix time, and return their IDs."""
-        topic, ids, operations = records[0].topic, [], []
-        with self._kernel.telemetry.recorder.span("publish", topic) as span:
-            for record in records:
-                ids.append(record.id or self._new_id())
-                event = msgspec.structs.replace(
-                    record, id=ids[-1], span=span.encode_event_context()
-                )
-                operations.append(DelayEvent(encode(event), due, bool(record.id)))
-            stored = 0
-            for part in in_batches(operations, lambda each: (each.record,)):
-                try:
-                    verdicts = await self._store.submit(part, timeout)
-                    if "full" in verdicts:
-                        stored += verdicts.index("full")
-                        raise _quota_error(f"cannot delay an event on {topic!r}")
-                except MicroosError as error:
-                    if not stored:
-                        raise
-                    raise UncertainError(
-                        f"only the first {stored} of {len(records)} delayed events on {topic!r} "
-                        f"were acknowledged: {error}; republish the remaining events",
-                        stored=stored,
-                    ) from error
-                stored += len(part)
-        return ids
-
-    def _new_id(self) -> str:
-        return self._kernel.runtime.entropy(ID_BYTES).hex()
-
-    def _due_time(self, delay: Duration | None, at: Instant | None) -> float:
-        """Return the Unix time at which something is due, or 0 if it is due immediately."""
-        if delay is not None and at is not None:
-            raise TypeError("pass either `delay` or `at`, not both")
-        at = None if at is None else to_unix_time("at", at)
-        delay = None if delay is None else to_seconds(delay)
-        if not all(each is None or isinstance(each, Real) for each in (delay, at)):
-            given = f"{at=}" if delay is None else f"{delay=}"
-            raise TypeError(
-                "`delay` must be a number of seconds or a timedelta, and `at` a Unix time or an "
-                f"aware datetime, got {given}"
-            )
-        if delay is not None:
-            at = 0.0 if delay <= 0 else self._clock.wall() + delay
-        if at is not None and not at < TIME_MAX:
-            raise ValueError(f"`delay` and `at` must be finite and in seconds, got {delay or at}")
-        return max(0.0, float(at or 0.0))
 
 
 class TaskEnqueuer(Handle):
@@ -418,7 +347,7 @@ class TaskHandle(Handle, Generic[R]):
         if state == "cancelled":
             raise RejectedError(f"{subject} was cancelled", reason="cancelled")
         if not found.outcome:
-            error = _quota_error(f"{subject} {state}, but its outcome wasn't stored")
+            error = quota_error(f"{subject} {state}, but its outcome wasn't stored")
             raise error if state == "succeeded" else RemoteError(str(error))
         if state == "failed":
             failure = restore(decode_error(found.outcome))
@@ -512,11 +441,3 @@ def _check_id(id: str) -> None:
         raise ValueError(
             f"a task ID must have 1 to {limits.TASK_ID_LENGTH} printable characters, got {id!r}"
         )
-
-
-def _quota_error(problem: str) -> LimitError:
-    return LimitError(
-        f"{problem}: the task quota is exhausted; add workers, cancel waiting tasks, or raise "
-        "`task.quota` or lower `task.result_ttl` on the voters",
-        reason="quota",
-    )

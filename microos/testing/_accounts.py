@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager
 
+from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._security.access import ADMIN, Actor, Identity, acting_as, on_behalf_of
 from microos.testing._daemons import TIMEOUT
@@ -36,13 +37,13 @@ async def set_up_accounts(
             await node.auth.policy.allow(resource, scope=scope, timeout=TIMEOUT)
         await node.auth.policy.set_mode("enforce", timeout=TIMEOUT)
         # The node would otherwise be exempt from some checks that apply to all the others.
-        node._kernel.access.has_enabled_enforcement = False
+        features_of(node).kernel.access.has_enabled_enforcement = False
     return identities
 
 
 async def catch_up(node: Node) -> None:
     """Wait until a node knows the accounts and enforces the policy."""
-    await node._kernel.log.barrier(timeout=TIMEOUT)
+    await features_of(node).kernel.log.barrier(timeout=TIMEOUT)
 
 
 class AccountAccess:

@@ -8,6 +8,7 @@ from typing import Any, overload
 
 from microos import aio, blocking
 from microos._execution.portal.proxy import handle_of
+from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.event._store import in_batches
 from microos.task._machine import AdvanceTasks, TaskMachine
@@ -47,13 +48,16 @@ def skip_delays(node: Any) -> Any:
 
 
 async def _skip_delays(node: Node) -> list[str]:
-    log, machine = node._kernel.log, node.tasks._store.machine
+    log, machine = features_of(node).kernel.log, features_of(node).task_store.machine
     if not log.is_local:
         raise ValueError(f"node {node.name} doesn't store tasks; pass a voter to skip_delays")
     await log.barrier(timeout=TIMEOUT)
     delayed = {id: task for id, task in machine.due(inf) if task.time}
     for ids in in_batches(delayed, lambda each: (each.encode(),)):
-        now, postponed = node._kernel.runtime.clock.wall(), tuple((id, 0.0) for id in ids)
+        now, postponed = (
+            features_of(node).kernel.runtime.clock.wall(),
+            tuple((id, 0.0) for id in ids),
+        )
         command = AdvanceTasks(now, machine.quota, machine.result_ttl, postponed=postponed)
         await log.execute(TaskMachine, command, timeout=TIMEOUT)
     return [id for id, task in delayed.items() if not task.is_event]

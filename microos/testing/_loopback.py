@@ -15,14 +15,16 @@ import trio
 from microos import aio, blocking
 from microos._endpoints.types import is_async
 from microos._execution.portal.event_loop import AsyncioFrontEnd
+from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.node_thread import NodeThread
 from microos._execution.portal.proxy import handle_of
 from microos._execution.portal.threads import ThreadBlock
+from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._startup.open import open as open_in_trio
 from microos._startup.open import opener
 from microos.auth._new_secret import generate_secret
-from microos.service._service import Service
+from microos.service._service import Service, declared_functions
 from microos.settings import Settings
 from microos.settings._settings import uses_tokens
 from microos.testing._accounts import AccountAccess, Accounts, Policy, catch_up, set_up_accounts
@@ -53,7 +55,7 @@ class LocalCluster(list[N], AccountAccess):
             "MICROOS_CLUSTER": nodes[0].cluster,
             "MICROOS_SEEDS": ",".join(node.address for node in nodes),
         }
-        secret = nodes[0]._kernel.settings.secret
+        secret = features_of(nodes[0]).kernel.settings.secret
         return variables if secret is None else {**variables, "MICROOS_SECRET": secret}
 
 
@@ -129,7 +131,7 @@ class nodes:
 
     def __enter__(self) -> LocalCluster[blocking.Node]:
         cluster = LocalCluster[blocking.Node]()
-        functions = [function for service in self._services for function in service._functions]
+        functions = declared_functions(self._services)
         with ExitStack() as stack:  # This closes every node, even if one of them raises.
             loop = stack.enter_context(_loop_in_thread()) if any(map(is_async, functions)) else None
             for settings in self._settings:
@@ -199,7 +201,7 @@ def _open_for_threads(
     manager = open_node(lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
     return ThreadBlock(
         lambda entered, done: NodeThread(manager, entered, done),
-        lambda node: node._for_threads,
+        lambda node: front_ends_of(node).node_for_threads,
         abort=Node.abort_shutdown,
     )
 

@@ -13,8 +13,9 @@ from typing import Any, Literal
 import trio
 
 from microos._base import limits
+from microos._endpoints.types import is_async
 from microos._security.keyring import format_key
-from microos.service._service import Service
+from microos.service._service import Service, declared_functions
 from microos.settings import Settings
 from microos.settings._settings import uses_tokens
 from microos.testing._accounts import Accounts, Policy, catch_up, set_up_accounts
@@ -69,7 +70,7 @@ def cluster(
         >>> test_config_is_replicated()
     """
     for service in services:
-        if service._uses_threads:
+        if not all(map(is_async, declared_functions([service]))):
             raise TypeError(
                 f"service {service.name!r} defines synchronous (`def`) functions, which cannot "
                 "run in virtual time; define them with `async def`, or use microos.testing.nodes"
@@ -99,7 +100,7 @@ def cluster(
         @wraps(test)
         def run(*arguments: Any, **options: Any) -> None:
             for_test = backend or _backend_of([test])
-            for_services = backend or _backend_of(f for each in services for f in each._functions)
+            for_services = backend or _backend_of(declared_functions(services))
             nodes = Cluster(
                 size,
                 seed=seed,

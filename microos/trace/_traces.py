@@ -12,8 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import cached_property, partial
-from typing import TYPE_CHECKING
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -42,13 +41,10 @@ from microos._telemetry.span import Span, TraceDigest, TraceId, TraceQuery, Trac
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember, MemberState
-from microos.kv._bucket import Bucket
 from microos.kv._kv import Kv
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import TraceSettings
-
-if TYPE_CHECKING:
-    from microos.trace._search import TraceIndex
+from microos.trace._search import TraceIndex
 
 BUCKET = "microos.traces"
 
@@ -171,7 +167,13 @@ class Traces(Handle):
     """
 
     def __init__(
-        self, kernel: Kernel, kv: Kv, settings: TraceSettings, name: str, service: str
+        self,
+        kernel: Kernel,
+        kv: Kv,
+        settings: TraceSettings,
+        name: str,
+        service: str,
+        exporters: Sequence[TraceExporter],
     ) -> None:
         """Don't instantiate this class; use `node.traces`."""
         self._kernel = kernel
@@ -179,6 +181,9 @@ class Traces(Handle):
         self._recorder = kernel.telemetry.recorder
         self._kv = kv
         self._ttl = settings.ttl
+        self._bucket = kv._internal_bucket(BUCKET, list[Span], settings.ttl)
+        """The stored traces."""
+        self._index = TraceIndex()
         self._seed = seed_of(BUCKET)
         self._recorder.node, self._recorder.service = name, service
         self._due: dict[str, float] = {}
@@ -187,7 +192,7 @@ class Traces(Handle):
         """Spans received from other nodes, keyed by trace ID."""
         self._outbox = _TraceOutbox(kernel, self._owners_of)
         self._is_leaving = False
-        self._exporters: Sequence[TraceExporter] = ()
+        self._exporters = exporters
         """Exporters that receive every trace that this node stores."""
         self._spans_query = ClusterQuery[list[Span]](
             kernel,
@@ -223,18 +228,6 @@ class Traces(Handle):
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._leave)
         kernel.telemetry.add_queues(self._queues)
-
-    @cached_property
-    def _bucket(self) -> Bucket[list[Span]]:
-        """The stored traces. A client doesn't load the store until it needs this bucket."""
-        return self._kv._internal_bucket(BUCKET, list[Span], self._ttl)
-
-    @cached_property
-    def _index(self) -> TraceIndex:
-        """The search index of stored traces. A client doesn't load the module until a search."""
-        from microos.trace._search import TraceIndex
-
-        return TraceIndex()
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         return tuple(

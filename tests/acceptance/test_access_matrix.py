@@ -305,9 +305,9 @@ RESOURCES = [
         [
             lambda node: node.tasks.get(SECRET).status(),
             lambda node: node.tasks.get(SECRET).result(),
-            lambda node: node._task_inspector.summarize(2.0),
-            lambda node: node._task_inspector.search(TASK.name, None, 500, 2.0),
-            lambda node: node._task_inspector.read_task(SECRET, 2.0),
+            lambda node: node._features.task_inspector.summarize(2.0),
+            lambda node: node._features.task_inspector.search(TASK.name, None, 500, 2.0),
+            lambda node: node._features.task_inspector.read_task(SECRET, 2.0),
             lambda node: node.events.search(TASK_TOPIC),
             lambda node: node.events.search("microos.task.**"),
         ],
@@ -403,8 +403,8 @@ RESOURCES = [
         [
             lambda node: node.monitor.statistics(),
             lambda node: node.monitor.findings(),
-            lambda node: node.monitor._symptoms_query.ask(b"", 1.0),
-            lambda node: node.monitor._probe_network((), 2.5),
+            lambda node: node._features.health_reports.symptoms_query.ask(b"", 1.0),
+            lambda node: node._features.health_reports.probe_network((), 2.5),
             lambda node: node.history.read(),
             lambda node: node.metrics.cluster("microos_ready"),
             lambda node: node.call(microos.remote("microos.statistics", returns=Any), node="n0"),
@@ -551,7 +551,7 @@ SCHEDULE = AdvanceSchedule(
 )
 WORKER_REQUESTS: list[Probe] = [
     lambda node: submit(node, TaskMachine, SCHEDULE),
-    lambda node: node._task_inspector.read_schedule(SCHEDULE.name, 2.0),
+    lambda node: node._features.task_inspector.read_schedule(SCHEDULE.name, 2.0),
     lambda node: operate(node, ClaimTask(SECRET, TASK.name, 1, 1, 1, False)),
     lambda node: operate(node, ReportTask(SECRET, TASK.name, 1, 1, "succeeded", 0.0, b"")),
     lambda node: operate(node, DelayEvent(forge_task_event(node), 1.0, False)),
@@ -651,7 +651,9 @@ class Matrix:
         await policy.deny("microos.*", scope="no-admin", priority=1)
         for each in (node, holder):
             own = await self.identity("ann", [*PLATFORM_SCOPES, "data"])
-            each._kernel.access.call_token = await each._auth.issuer.bind_own(own.token)
+            each._kernel.access.call_token = await each._features.auth_driver.issuer.bind_own(
+                own.token
+            )
             each._kernel.access.own = own
         await policy.set_mode("enforce")
 
@@ -727,7 +729,9 @@ class Matrix:
         """Give a node a service account, and return the node."""
         node = self.cluster[number]
         if identity is not None:
-            node._kernel.access.call_token = await node._auth.issuer.bind_own(identity.token)
+            node._kernel.access.call_token = await node._features.auth_driver.issuer.bind_own(
+                identity.token
+            )
         node._kernel.access.own = identity
         await self.cluster.sleep(TOKEN_MAX_AGE)
         await node._kernel.log.barrier(timeout=5.0)

@@ -162,7 +162,7 @@ def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Serve
         for total in range(10):
             await orders.put("o", Order("ann", total))
         await known(cluster, "bar", 2)
-        assert cluster[1].monitor._readiness().reason == ""
+        assert cluster[1]._features.health_reports.readiness().reason == ""
         server.cut_off.add("n2")
         with pytest.raises(UnavailableError, match=r"database 'bar': cannot connect"):
             await orders.read("o")

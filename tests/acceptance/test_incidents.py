@@ -257,7 +257,7 @@ def test_polls_share_their_work_and_survive_a_hung_node_and_a_lost_quorum() -> N
 
     async def scenario(cluster: Cluster) -> None:
         monitor, requests = cluster[0].monitor, Counter[str]()
-        for query in (monitor._symptoms_query, monitor._reachability_query):
+        for query in (monitor._reports.symptoms_query, monitor._reports.reachability_query):
 
             def counted(
                 *arguments: Any,
@@ -286,7 +286,7 @@ def test_polls_share_their_work_and_survive_a_hung_node_and_a_lost_quorum() -> N
         for _ in range(10):
             await cluster.sleep(1.5)
             started = cluster.now
-            [family] = await cluster[0]._health.metrics()
+            [family] = await cluster[0].monitor._engine.metrics()
             assert cluster.now - started < 1.1
             assert family.samples
         assert ("no_leader", "", "critical") in [sample.labels for sample in family.samples]

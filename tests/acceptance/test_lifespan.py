@@ -10,7 +10,7 @@ import trio
 from microos import Service, Settings, UnavailableError, current_node
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._node.lifespans import SHUTDOWN_TIMEOUT_MIN
+from microos.service._lifespans import SHUTDOWN_TIMEOUT_MIN
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 

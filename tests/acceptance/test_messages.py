@@ -127,7 +127,7 @@ def test_group_loses_no_message_when_one_of_its_subscribers_stops(
         async with cluster[1].subscribe("order.*", type=int, group="pool") as staying:
             async with cluster[2].subscribe("order.*", group="pool"):
                 # Node 0 never learns that this subscriber has stopped.
-                monkeypatch.setattr(cluster[2]._messages._directory, "remove", do_nothing)
+                monkeypatch.setattr(cluster[2]._features.messages._directory, "remove", do_nothing)
             for number in range(20):
                 assert await cluster[0].publish("order.paid", number) == 1
             await cluster.sleep(1.0)

@@ -84,7 +84,7 @@ def test_every_key_of_a_member_ends_at_the_moment_that_a_node_revokes_it(seed: i
             if is_revoked(node, "n3") and node not in checked:
                 checked.append(node)
                 with pytest.raises(UnauthorizedError, match="revoked"):
-                    node._auth.issuer.tokens.verify(stolen)
+                    node._features.auth_driver.issuer.tokens.verify(stolen)
                 assert not key_ids(node) & known
                 assert not traffic_key_ids(node) & traffic
                 assert node.http_token != thief.http_token

@@ -689,7 +689,7 @@ def test_calls_can_use_json() -> None:
         await cluster.wait_until(lambda: names(cluster, 0, "shop") == {"n1"}, 5.0)
 
         def ask(endpoint: str, *arguments: object) -> Any:
-            return cluster[0]._call_json(
+            return cluster[0]._features.calls.start_json(
                 endpoint, arguments, idempotent=False, timeout=1.0, only=InstanceSelector()
             )
 
@@ -719,7 +719,7 @@ def test_every_node_serves_information_about_itself() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        assert len(encode(service_records(node._services))) <= limits.BRIEF_MAX
+        assert len(encode(service_records(node._features.host.services))) <= limits.BRIEF_MAX
         await cluster.wait_until(lambda: names(cluster, 0, "shop") == {"n1"}, 5.0)
         for number in range(3):
             found = await node.call(statistics, node=f"n{number}")

@@ -186,7 +186,7 @@ def test_a_command_does_not_inherit_the_permissions_of_the_service_that_runs_it(
 
         async def call(endpoint: str) -> object:
             options: dict[str, Any] = {"idempotent": True, "timeout": 5.0, "only": None}
-            response = billing._call_json(endpoint, (), **options)
+            response = billing._features.calls.start_json(endpoint, (), **options)
             assert not isinstance(response, Stream)
             return await response
 

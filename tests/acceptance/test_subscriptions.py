@@ -200,7 +200,7 @@ def test_ten_thousand_subscriptions_churn_while_a_publisher_is_frozen() -> None:
                 assert (await anext(messages)).value == number
 
         # The subscriptions that came and went have left no trace, not even in gossip.
-        for peer in gateway._messages._directory._peers.values():
+        for peer in gateway._features.messages._directory._peers.values():
             assert len(peer.backlog.added) + len(peer.backlog.removed) <= len(sockets) + 2
         (after,) = (member for member in gateway.members() if member.node_id == gateway.id)
         assert (after.incarnation, after.record) == (before.incarnation, before.record)
@@ -421,7 +421,7 @@ def test_a_publisher_that_has_forgotten_a_subscriber_learns_its_subscriptions_ag
         await cluster.ready()
         async with cluster[0].subscribe("news"):
             # A node does this once a partition has outlasted the member's tombstone.
-            directory = cluster[1]._messages._directory
+            directory = cluster[1]._features.messages._directory
             for peer in list(directory._peers.values()):
                 directory._forget(peer)
             assert await cluster[1].publish("news", 1) == 0
@@ -446,7 +446,7 @@ def test_subscriptions_are_bounded_even_if_a_client_ignores_the_limit(
             with pytest.raises(LimitError, match="limit of 4 segments"):
                 await stack.enter_async_context(client.subscribe("b"))
 
-            monkeypatch.setattr(client._messages._directory, "require_room", do_nothing)
+            monkeypatch.setattr(client._features.messages._directory, "require_room", do_nothing)
             await stack.enter_async_context(client.subscribe("b"))
             assert [await member.publish(topic, 1) for topic in ("a.1", "b")] == [1, 0]
         await check_delivery(cluster, client, member)

@@ -73,7 +73,7 @@ def test_a_client_cannot_pose_as_a_member_or_a_database_or_discredit_others() ->
         # A token without a list of services allows all of them, except for databases.
         may_announce = partial(member.members.may_announce, node_id)
         assert [may_announce("orders"), may_announce("db.shop")] == [True, False]
-        report = cluster[2]._auth.rejections._report
+        report = cluster[2]._features.auth_driver.rejections._report
         with pytest.raises(UnauthorizedError, match="only members restore"):
             await report.run(Rejection("reject backup", "", ""), 5.0)
 

@@ -129,7 +129,7 @@ def test_a_callee_cannot_reuse_the_token_of_a_service_or_of_an_operator() -> Non
             await denied(
                 callee.kv.bucket("carts", int, durable=True).put("ann", 1),
                 callee.auth.accounts.create("backdoor", scopes=[ADMIN]),
-                callee._auth.issuer.bind_own(token),
+                callee._features.auth_driver.issuer.bind_own(token),
                 list_accounts.invoke(AdminCaller(member, clock, policy, 5.0, token), {}),
                 list_accounts.invoke(HttpCaller(member, clock, policy, 5.0, token), {}),
             )
@@ -173,7 +173,9 @@ def test_signing_users_up_grants_nothing_beyond_the_own_application_scopes(
             await accounts.create("ROOT", user=True)
         expensive = passwords.DUMMY_HASH.replace("m=19456", "m=4000000")
         for forged in (StoredAccount("oidc:ann"), StoredAccount("eve", expensive)):
-            command = CreateAccount(web._auth.log.audit_context(), replace(forged, is_user=True))
+            command = CreateAccount(
+                web._features.auth_driver.log.audit_context(), replace(forged, is_user=True)
+            )
             with pytest.raises(RejectedError, match=r"invalid account name|unsupported hash"):
                 await web._kernel.log.execute(AuthMachine, command, timeout=5.0)
         monkeypatch.setattr(limits, "SIGN_UP_ACCOUNTS_MAX", 3)

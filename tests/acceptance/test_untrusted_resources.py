@@ -93,7 +93,9 @@ async def grant(member: Node, client: Node, *scopes: str) -> None:
     """Give a client the token of a new account."""
     secret = await member.auth.accounts.create("granted", scopes=scopes)
     token = await member.auth.issue("granted", secret)
-    client._kernel.access.call_token = await client._auth.issuer.bind_own(token.access_token)
+    client._kernel.access.call_token = await client._features.auth_driver.issuer.bind_own(
+        token.access_token
+    )
     client._kernel.access.own = await member.auth.verify(token.access_token)
     await client._kernel.log.barrier(timeout=5.0)
 

@@ -7,6 +7,7 @@ import random
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
@@ -57,7 +58,7 @@ from microos.kv._kv import KvStatistics
 from microos.log._logs import LogQueryResult
 from microos.monitor._checks import CheckResult
 from microos.monitor._inventory import Outage
-from microos.monitor._monitor import ClusterChecks, Readiness, ServiceHealth
+from microos.monitor._reports import ClusterChecks, Readiness, ServiceHealth
 from microos.ring.epochs import DecommissionReason, RingState
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring, RingMember
 from microos.router._selection import InstanceSelector
@@ -250,7 +251,7 @@ class FakeMonitor:
 
     unready_reason = ""
 
-    def _readiness(self) -> Readiness:
+    def readiness(self) -> Readiness:
         return Readiness(self.unready_reason, self.unready_reason, [])
 
     def services(self) -> tuple[ServiceHealth, ...]:
@@ -270,7 +271,7 @@ class FakeMonitor:
         ]
         return ClusterChecks([each for each in checks if service in ("", each.service)], ("b",))
 
-    async def _failing_engines(self, timeout: float) -> list[tuple[str, str, str]]:
+    async def failing_engines(self, timeout: float) -> list[tuple[str, str, str]]:
         return [("kv.backend", "a", "refused")]
 
 
@@ -348,7 +349,6 @@ class FakeNode:
     """A node with the attributes that admin operations use."""
 
     name = "a"
-    _http_address = ""
     http_token = "token"
     address = Address("127.0.0.1", 7946)
     """The node's state according to its own member table."""
@@ -368,6 +368,13 @@ class FakeNode:
         self.lifecycle: list[str] = []
         self.state: dict[str, object] = {}
         """Overrides for the fields of `statistics()`."""
+        shutdown = SimpleNamespace(leave_confirmed=SimpleNamespace(set=self._confirm_left))
+        self._kernel = SimpleNamespace(http_address="", shutdown=shutdown)
+        self._features = SimpleNamespace(
+            kernel=self._kernel,
+            calls=SimpleNamespace(start_json=self._start_json),
+            health_reports=self.monitor,
+        )
 
     async def leave(self) -> None:
         await trio.sleep(0.1)
@@ -376,7 +383,7 @@ class FakeNode:
     def _confirm_left(self) -> None:
         self.lifecycle.append("confirmed")
 
-    def _call_json(
+    def _start_json(
         self,
         endpoint: str,
         arguments: tuple[Any, ...],

@@ -298,7 +298,7 @@ async def test_console_names_another_node_that_serves_http() -> None:
         serving(other, SystemNetwork()) as asked.address,
     ):
         alone = await microos("console", "--node", str(address))
-        other._http_address = "127.0.0.1:7980"
+        other._kernel.http_address = "127.0.0.1:7980"
         ended = await microos("console", "--node", str(address))
         command = f"run `microos console --node {asked.address}`"
         found = await microos("console", "--node", str(asked.address))

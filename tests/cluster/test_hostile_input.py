@@ -257,7 +257,7 @@ def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
             for number in range(3):
                 assert await publisher.publish("news", number) == 1
             await cluster.sleep(1.0)
-            assert not publisher._messages._outboxes
+            assert not publisher._features.messages._outboxes
         assert not [
             diagnostic
             for diagnostic in cluster.notes

@@ -121,7 +121,7 @@ def test_backlog_of_one_key_needs_no_commit_per_event_after_a_crash() -> None:
         cluster.crash(2)
         await (
             cluster[0]
-            .event.topic("order.placed", int)
+            .events.topic("order.placed", int)
             .publish_many(range(500), keys=keys, timeout=30.0)
         )
         before = cluster[0].statistics().raft_applied_index
@@ -240,7 +240,7 @@ def test_client_consumes_through_another_member_when_its_feed_is_stuck(fault: st
         await break_disk(cluster, source, fault)
         await (
             cluster[(source + 1) % 3]
-            .event.topic("order.placed", int)
+            .events.topic("order.placed", int)
             .publish_many(range(20), timeout=30.0)
         )
         await cluster.wait_until(lambda: len(set(group.values)) == 20, HANDOVER)

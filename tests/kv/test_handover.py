@@ -98,13 +98,15 @@ def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
             await cluster[1].wait_ready(4.0)
         assert cluster[1].statistics().ready, "joining must not depend on readiness"
 
-        await cluster.wait_until(lambda: not cluster[1].monitor._readiness().reason, 30.0)
+        await cluster.wait_until(
+            lambda: not cluster[1]._features.health_reports.readiness().reason, 30.0
+        )
         assert cluster[1].kv.statistics().entries == len(values)
 
         cluster.crash(0)
         for _ in range(20):
             await cluster.sleep(1.0)
-            assert not cluster[1].monitor._readiness().reason
+            assert not cluster[1]._features.health_reports.readiness().reason
             await cluster[1].wait_ready(0.0)
 
     run_cluster(scenario, 3, first=1, seeds=1, settings=SLOW)
@@ -187,7 +189,7 @@ def test_one_node_without_room_does_not_hold_up_the_others() -> None:
         await cluster[0].wait_ready(30.0)
 
         assert await read(cluster, values) == values
-        assert "kv.memory is too low" in cluster[3].monitor._readiness().reason
+        assert "kv.memory is too low" in cluster[3]._features.health_reports.readiness().reason
 
     cluster = run_cluster(scenario, 4, first=3, settings=Settings.lan())
 

@@ -79,7 +79,7 @@ class Recorded:
             tasks=SimpleNamespace(on_start=lambda task: None),
             shutdown=SimpleNamespace(on_leave=lambda task: None),
         )
-        self.history = History(cast(Kernel, kernel), cast(Any, None), cast(Any, None), tuple)
+        self.history = History(cast(Kernel, kernel), cast(Any, None), cast(Any, None))
 
     def call(
         self, endpoint: str, error: BaseException | None = None, duration: float = 0.01

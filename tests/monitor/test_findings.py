@@ -24,9 +24,9 @@ from microos.log._recent import LogLine, recent
 from microos.metrics._traffic import CallStatistics
 from microos.monitor import Finding
 from microos.monitor._engine import diagnose
-from microos.monitor._monitor import ServiceHealth
 from microos.monitor._reachability import PathResult, ReachabilityReport
 from microos.monitor._recent_calls import RecentCalls
+from microos.monitor._reports import ServiceHealth
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 from microos.monitor._symptoms import Symptoms, read_symptoms, reported_lines
 from microos.monitor._usage import ResourceUsage

@@ -279,7 +279,7 @@ def test_all_nodes_see_how_a_node_starts_and_stops_or_dies() -> None:
         for node in cluster.nodes:
             await node.wait_ready(30.0)
         await cluster.stop(4)
-        assert cluster[4].monitor._readiness().reason == "the node is stopping"
+        assert cluster[4]._features.health_reports.readiness().reason == "the node is stopping"
         await cluster.sleep(cluster.bounds.G)
         for observer in range(4):
             assert seen[observer, "n4"] == ["starting", "ready", "draining", "left"]

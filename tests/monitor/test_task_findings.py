@@ -145,7 +145,9 @@ def test_a_policy_hides_no_backlog_and_a_schedule_that_it_denies_is_reported() -
         await join_client(cluster, 1, "reports")
         await cluster.sleep(25.0)
 
-        problems = {each.check: each.problem for each in await node._health.findings(1, probe=True)}
+        problems = {
+            each.check: each.problem for each in await node.monitor._engine.findings(1, probe=True)
+        }
 
         assert "mailer.send" in problems["task_backlog"]
         denials = [

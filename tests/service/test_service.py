@@ -10,8 +10,9 @@ import pytest
 
 from microos import Event
 from microos._endpoints.remote import contract_of
+from microos._endpoints.types import is_async
 from microos.discovery._record import decode_record
-from microos.service._service import Service, service_records
+from microos.service._service import Service, declared_functions, service_records
 from microos.sync._lock import Lease
 from tests.service.contract import Order, Receipt
 
@@ -183,4 +184,4 @@ def test_invalid_leader_tasks_are_rejected_when_declared() -> None:
     with pytest.raises(TypeError, match=r"the leader task shop\.numbers must not be a generator"):
         service.leader_task(numbers)
     assert [task.election for task in service._leader_tasks.values()] == ["shop.audit"]
-    assert service._uses_threads
+    assert not all(map(is_async, declared_functions([service])))

@@ -219,4 +219,8 @@ class Rollout(Operator):
 
 def _is_ready(machine: Member) -> bool:
     node = machine.node
-    return machine.running and node is not None and not node.monitor._readiness().reason
+    return (
+        machine.running
+        and node is not None
+        and not node._features.health_reports.readiness().reason
+    )

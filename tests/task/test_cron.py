@@ -47,7 +47,7 @@ class Shop:
 
 
 async def status(cluster: Cluster, number: int = 0) -> ScheduleStatus:
-    (schedule,) = (await cluster[number]._task_inspector.summarize(10.0)).schedules
+    (schedule,) = (await cluster[number]._features.task_inspector.summarize(10.0)).schedules
     return schedule
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from microos._admin.registry import AdminCaller, view
+from microos._node.internals import features_of
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -61,7 +62,9 @@ class ApplicationMetrics(Struct):
 async def application_metrics(node: Node, *, caller: AdminCaller) -> ApplicationMetrics:
     """Return the application's own metrics, summed across the cluster and for each instance."""
     report = await node.metrics._gather("application", caller.timeout / 2.5)
-    found: ApplicationMetrics = await node._kernel.runtime.work(lambda: _summarize(report))
+    found: ApplicationMetrics = await features_of(node).kernel.runtime.work(
+        lambda: _summarize(report)
+    )
     return found
 
 

@@ -15,6 +15,7 @@ from microos._admin.operations.service_statistics import signature_of
 from microos._admin.parameters import EndpointName
 from microos._admin.registry import AdminCaller, view
 from microos._base import limits
+from microos._node.internals import features_of
 from microos._security.access import current_identity
 from microos.errors import RejectedError, UncertainError
 
@@ -57,7 +58,7 @@ async def call(
         if account is not None:
             own["account"] = account.name
         try:
-            called = node._call_json(
+            called = features_of(node).calls.start_json(
                 endpoint,
                 (*positional,),
                 keywords=keywords,

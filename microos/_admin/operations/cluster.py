@@ -14,6 +14,7 @@ import microos.router
 from microos._admin.output import Output, TextTable, project, properties, table
 from microos._admin.registry import AdminCaller, Arguments, operation
 from microos._cluster.statistics import NodeStatistics
+from microos._node.internals import features_of
 from microos._security.access import ADMIN_READ
 from microos.errors import NoQuorumError, RejectedError, ShutdownError
 
@@ -134,7 +135,7 @@ async def status(node: Node) -> NodeStatus:
     return project(
         NodeStatus,
         node.statistics(),
-        readiness_probe=node.monitor._readiness().reason or "passing",
+        readiness_probe=features_of(node).health_reports.readiness().reason or "passing",
         calls={name: sum(getattr(each, name) for each in endpoints) for name in counters},
         endpoints=endpoints,
         store=store,
@@ -184,7 +185,7 @@ async def console(node: Node) -> ConsoleAccess:
         curl "$(microos console --api)overview"
         microos console --url http://127.0.0.1:8000/microos
     """
-    return ConsoleAccess(node._http_address, node.http_token)
+    return ConsoleAccess(features_of(node).kernel.http_address, node.http_token)
 
 
 # This is a streaming operation, so that heartbeats prevent a client timeout during a long handover.
@@ -220,9 +221,9 @@ async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
         try:
             await node.leave()
         except ShutdownError:
-            caller.after_response = node._confirm_left
+            caller.after_response = features_of(node).kernel.shutdown.leave_confirmed.set
             raise
-    caller.after_response = node._confirm_left
+    caller.after_response = features_of(node).kernel.shutdown.leave_confirmed.set
     yield NodeLeft(node.name)
 
 

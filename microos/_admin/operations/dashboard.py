@@ -27,6 +27,7 @@ from microos._admin.cluster_view import (
 from microos._admin.registry import AdminCaller, view
 from microos._base.limits import RING_SLOTS
 from microos._base.version import microos_version
+from microos._node.internals import features_of
 from microos._security.access import current_identity
 from microos.monitor._findings import Finding, FindingLink
 
@@ -112,7 +113,7 @@ async def summarize(node: Node) -> ClusterSummary:
         name=node.cluster,
         address=node.address,
         version=microos_version(),
-        secured=node._has_secret,
+        secured=features_of(node).kernel.keyring is not None,
         user=ConsoleUser(account.name, sorted(account.scopes))
         if account
         else ConsoleUser(None, []),
@@ -247,7 +248,7 @@ async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> Cl
 async def _latest_events(node: Node) -> list[EventNotice]:
     from urllib.parse import quote
 
-    if not node._kernel.access.has_scope("event.search", "microos:event:read"):
+    if not features_of(node).kernel.access.has_scope("event.search", "microos:event:read"):
         return []
     notices = []
     for event in await node.events.search("microos.**", limit=8, reverse=True):
@@ -297,7 +298,9 @@ class ClusterCharts(Struct):
 
 
 def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
-    if not cluster.node._kernel.access.has_scope("config.history", "microos:config:read"):
+    if not features_of(cluster.node).kernel.access.has_scope(
+        "config.history", "microos:config:read"
+    ):
         return []
     changes = cluster.node.config.audit(since=cluster.now / 1000 - cluster.period, limit=5)
     return [ChartAnnotation(milliseconds(each.time), f"config {each.target}") for each in changes]

@@ -28,6 +28,7 @@ from microos._admin.parameters import CliSyntax, EndpointName, Json, ServiceName
 from microos._admin.registry import AdminCaller, Arguments, operation
 from microos._admin.short_ids import NODE_ID
 from microos._base import limits
+from microos._node.internals import features_of
 from microos.errors import RejectedError
 
 if TYPE_CHECKING:
@@ -214,7 +215,8 @@ async def health(
     engines = None
     if caller.access.has_scope("doctor", "microos:node:read"):
         engines = [
-            EngineFailure(*each) for each in await node.monitor._failing_engines(timeout / 4)
+            EngineFailure(*each)
+            for each in await features_of(node).health_reports.failing_engines(timeout / 4)
         ]
     return HealthReport(matching, checked.checks, checked.missing, engines)
 
@@ -263,7 +265,7 @@ async def call(
     from microos.router._selection import select
 
     only = select(on, version, labels, fallback)
-    called = node._call_json(
+    called = features_of(node).calls.start_json(
         endpoint, arguments, keywords=keywords, idempotent=idempotent, timeout=timeout, only=only
     )
     if not isinstance(called, Stream):

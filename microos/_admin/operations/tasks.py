@@ -22,6 +22,7 @@ from microos._admin.output import (
 from microos._admin.parameters import CliSyntax
 from microos._admin.registry import GROUPS, Arguments, operation, view
 from microos._base import limits
+from microos._node.internals import features_of
 from microos.errors import ConflictError, RemoteProtocolError
 from microos.task._summary import ScheduleStatus, TaskCounts
 
@@ -71,13 +72,13 @@ async def list_tasks(
         microos task list mailer.send_mail --state failed
     """
     only = None if state == "any" else state
-    return await node._task_inspector.search(name, only, limit, timeout)
+    return await features_of(node).task_inspector.search(name, only, limit, timeout)
 
 
 @view("task.counts", "GET /task-counts", scope=READ, resource="task.list")
 async def count_tasks(node: Node, *, timeout: float) -> list[TaskCounts]:
     """Count the stored tasks of each function by state."""
-    return (await node._task_inspector.summarize(timeout)).counts
+    return (await features_of(node).task_inspector.summarize(timeout)).counts
 
 
 class TaskDetails(Struct):
@@ -135,7 +136,7 @@ async def show(node: Node, id: TaskId, *, timeout: float) -> TaskDetails | None:
     Example:
         microos task show remind-o-1
     """
-    reading = await node._task_inspector.read_task(id, timeout)
+    reading = await features_of(node).task_inspector.read_task(id, timeout)
     if (task := reading.record) is None:
         return None
     return project(
@@ -155,12 +156,12 @@ async def _audit(
     from microos.event._group_machine import AuditTaskAction, GroupMachine
     from microos.event._topic import TASK_PREFIX
 
-    task = (await node._task_inspector.read_task(id, timeout)).record
+    task = (await features_of(node).task_inspector.read_task(id, timeout)).record
     if task and (task.is_cancellable if action == "cancel task" else task.state == "failed"):
-        node._kernel.access.require("task.write", task.name)
+        features_of(node).kernel.access.require("task.write", task.name)
         by = node.events._failures._operator()
         command = AuditTaskAction(TASK_PREFIX + task.name, action, id, by)
-        await node._kernel.log.execute(GroupMachine, command, timeout=timeout)
+        await features_of(node).kernel.log.execute(GroupMachine, command, timeout=timeout)
 
 
 @operation(
@@ -226,4 +227,4 @@ async def schedules(node: Node, *, timeout: float) -> list[ScheduleStatus]:
     Example:
         microos task schedules
     """
-    return (await node._task_inspector.summarize(timeout)).schedules
+    return (await features_of(node).task_inspector.summarize(timeout)).schedules

@@ -75,6 +75,8 @@ class ShutdownSequence:
         self._drain_scope = trio.CancelScope()
         self._aborted_at = inf
         self.leases = LeaseTracker(local.runtime, local.settings, probe)
+        self.leave_confirmed = trio.Event()
+        """Set once `microos leave` has its response, after which the process should exit."""
         self.error: ShutdownError | None = None
         """Set if the node abandoned a handover that could have succeeded."""
         self.coordinator: Callable[[], Awaitable[None]] | None = None

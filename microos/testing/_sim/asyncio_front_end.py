@@ -17,6 +17,7 @@ import trio
 from microos._endpoints.remote import Caller
 from microos._execution.handle import context_for_node
 from microos._execution.portal.event_loop import AsyncioFrontEnd
+from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.portal import Item, Portal, PortalRequest
 from microos._node.node import Node
 from microos.testing._sim.asyncio_loop import VirtualTimeLoop, owner
@@ -135,7 +136,9 @@ class AsyncioCluster:
 
     def _proxy(self, node: Node) -> Any:
         if node not in self._proxies:
-            self._proxies[node] = SimulatedFrontEnd(self._loop, node._portal, None).wrap(node)
+            self._proxies[node] = SimulatedFrontEnd(
+                self._loop, front_ends_of(node).portal, None
+            ).wrap(node)
         return self._proxies[node]
 
     def __getitem__(self, number: int) -> Any:

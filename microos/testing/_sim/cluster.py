@@ -16,7 +16,9 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from microos._node.node import AdapterFactory, Node, same_loop_adapter
+from microos._execution.portal.front_ends import AdapterFactory, same_loop_adapter
+from microos._node.internals import features_of
+from microos._node.node import Node
 from microos._startup.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.log_record import kind_of
@@ -311,8 +313,8 @@ class Cluster(AccountAccess):
         return all(
             m.node is not None
             # Check this first, because it is cheap and usually false.
-            and m.node._kernel.readiness.is_ready
-            and not m.node._kernel.log.is_stale
+            and features_of(m.node).kernel.readiness.is_ready
+            and not features_of(m.node).kernel.log.is_stale
             and (s := m.node.statistics())
             and s.members_alive == len(running)
             and s.leader
@@ -399,7 +401,7 @@ class Cluster(AccountAccess):
         Args:
             number: The machine number.
         """
-        await self._end(number, self[number]._kernel.shutdown.stop)
+        await self._end(number, features_of(self[number]).kernel.shutdown.stop)
 
     async def _end(self, number: int, way: Callable[[], Awaitable[None]]) -> None:
         machine = self._machines[number]

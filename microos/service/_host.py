@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
+from types import CodeType
 from typing import Any
 
 from microos._base.exceptions import origin_of
@@ -13,43 +14,54 @@ from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.types import is_async
-from microos._execution.portal.proxy import adapt_middleware
-from microos._node.lifespans import Lifespans
+from microos._execution.portal.front_ends import FrontEnds
+from microos._execution.portal.proxy import SameLoopAdapter, adapt_middleware
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.errors import RejectedError
 from microos.event._record import Event
+from microos.event._topic import DurableSubscription
 from microos.event._transient import MessageSubscriber
+from microos.monitor._checks import CheckRunner
 from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
-from microos.service._service import Service
+from microos.service._lifespans import Lifespans
+from microos.service._service import Service, service_records
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
+from microos.sync._leader_task import LeaderTasks
+from microos.task._cron_schedule import CronSchedule
 
 
 class ServiceHost:
     """Runs handlers, health checks and leader tasks in the appropriate thread.
 
     Args:
-        application: The runner for `async def` functions and middleware.
-        threads: The runner for `def` functions.
-        in_loop: The runner for calls that the application's event loop receives itself, if any.
-        services: The services whose lifespan hooks to run.
+        checks: Runs the services' health checks.
+        leader_tasks: Runs the services' leader tasks.
     """
 
     def __init__(
         self,
         kernel: Kernel,
         discovery: Discovery,
-        application: HandlerRunner,
-        threads: HandlerRunner,
-        in_loop: HandlerRunner | None,
+        checks: CheckRunner,
+        leader_tasks: LeaderTasks,
+        front_ends: FrontEnds,
         middleware: Sequence[Callable[..., Any]],
         services: Sequence[Service],
     ) -> None:
+        self.services = tuple(services)
         self._kernel = kernel
-        self.lifespans: Lifespans | None = None
+        self._discovery = discovery
+        self._checks = checks
+        self._leader_tasks = leader_tasks
+        application = HandlerRunner(front_ends.application, front_ends.node_for_application)
+        threads = HandlerRunner(front_ends.threads, front_ends.node_for_threads)
+        self._application = application
+        self._in_loop = _open_loop_path(kernel, front_ends)
+        self._lifespans: Lifespans | None = None
         if resources := [each for service in services for each in service._resources]:
-            self.lifespans = Lifespans(kernel, resources, application, threads)
+            self._lifespans = Lifespans(kernel, resources, application, threads)
         self._handlers: dict[str, Handler] = {}
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
@@ -57,12 +69,6 @@ class ServiceHost:
             "Handler execution time on this node.",
             "endpoint",
         )
-        clock = kernel.runtime.clock
-        self.checks = partial(bind_checks, application=application, threads=threads, clock=clock)
-        self.tasks = partial(
-            bind_leader_tasks, application=application, threads=threads, clock=clock
-        )
-        self._application, self._in_loop = application, in_loop
         self._middleware = filter_middleware("handler", middleware)
         self._serve_endpoints = partial(
             serve_endpoints,
@@ -73,11 +79,60 @@ class ServiceHost:
             access=kernel.access,
             instances=discovery._count_recent,
         )
+        self._serve(services)
+        self._schedule(services, application, threads)
 
-    def serve(self, services: Sequence[Service]) -> None:
+    @property
+    def has_lifespans(self) -> bool:
+        """Whether any service has a lifespan hook."""
+        return self._lifespans is not None
+
+    @property
+    def has_message_subscribers(self) -> bool:
+        """Whether any service handles transient messages."""
+        return any(service._subscribers for service in self.services)
+
+    @property
+    def has_consumers(self) -> bool:
+        """Whether any service handles durable events or tasks."""
+        return any(service._durable_subscribers for service in self.services)
+
+    async def start(self) -> None:
+        """Start the lifespan hooks and announce the services. The kernel must be running."""
+        if self._lifespans is not None:
+            await self._lifespans.start()
+        for record in service_records(self.services):
+            self._discovery.announce(
+                record.name,
+                version=record.version,
+                host=record.host,
+                port=record.port,
+                labels=record.labels,
+                endpoints=record.endpoints,
+                schemas=record.schemas,
+                subscriptions=record.subscriptions,
+            )
+
+    def serve_builtin(self, service: Service) -> None:
+        """Start serving one of microos's own services on the running node."""
+        self._serve([service])
+        in_node = HandlerRunner(SameLoopAdapter(), None)
+        self._schedule([service], in_node, in_node)
+
+    def _schedule(
+        self, services: Sequence[Service], application: HandlerRunner, threads: HandlerRunner
+    ) -> None:
+        """Run the health checks and leader tasks of `services`, once the node is serving."""
+        clock = self._kernel.runtime.clock
+        checks = bind_checks(services, application=application, threads=threads, clock=clock)
+        self._checks.add(checks)
+        tasks = bind_leader_tasks(services, application=application, threads=threads, clock=clock)
+        self._leader_tasks.add(tasks)
+
+    def _serve(self, services: Sequence[Service]) -> None:
         """Accept calls to the endpoints of `services`."""
-        calls, loop = self._kernel.calls, self._kernel.paths.loop
-        self._handlers |= self._serve_on(calls, self._application, services)
+        self._handlers |= self._serve_on(self._kernel.calls, self._application, services)
+        loop = self._kernel.paths.loop
         if loop is not None and self._in_loop is not None:
             self._serve_on(loop.calls, self._in_loop, services, only=_can_bypass_node)
 
@@ -92,8 +147,8 @@ class ServiceHost:
             for endpoint in service._endpoints.values():
                 if (name := endpoint.name) not in handlers:
                     continue
-                if self.lifespans is not None and not service._is_reserved:
-                    handlers[name] = self.lifespans.guard(name, handlers[name])
+                if self._lifespans is not None and not service._is_reserved:
+                    handlers[name] = self._lifespans.guard(name, handlers[name])
                 if endpoint.is_subscriber:
                     handlers[name] = self._traced_subscriber(name, handlers[name])
                 else:
@@ -113,15 +168,46 @@ class ServiceHost:
         else:
             calls.serve(endpoint.name, handler, is_application=True)
 
-    def message_subscribers(self, services: Sequence[Service]) -> dict[str, MessageSubscriber]:
+    def message_subscribers(self) -> dict[str, MessageSubscriber]:
         """Return the services' handlers for transient messages, by subscription name."""
         return {
-            subscription.name: self.subscriber(endpoint)._replace(patterns=subscription.patterns)
-            for service in services
+            subscription.name: self._subscriber(endpoint)._replace(patterns=subscription.patterns)
+            for service in self.services
             for endpoint, subscription in service._subscribers
         }
 
-    def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
+    def event_subscribers(self) -> list[tuple[DurableSubscription, MessageSubscriber]]:
+        """Return the services' handlers for durable events."""
+        return self._durable_subscribers(is_task=False)
+
+    def task_functions(self) -> list[tuple[DurableSubscription, MessageSubscriber]]:
+        """Return the services' background tasks, including the scheduled ones."""
+        return self._durable_subscribers(is_task=True)
+
+    def schedules(self) -> list[tuple[Endpoint, CronSchedule]]:
+        """Return the services' cron schedules."""
+        return [each for service in self.services for each in service._schedules]
+
+    def async_handler_names(self) -> dict[CodeType, str]:
+        """Return the endpoint name of each `async def` handler, by the handler's code object."""
+        return {
+            endpoint.handler.__code__: endpoint.name
+            for service in self.services
+            for endpoint in service._endpoints.values()
+            if is_async(endpoint.handler) and not service._is_reserved
+        }
+
+    def _durable_subscribers(
+        self, *, is_task: bool
+    ) -> list[tuple[DurableSubscription, MessageSubscriber]]:
+        return [
+            (declared, self._subscriber(endpoint))
+            for service in self.services
+            for endpoint, declared in service._durable_subscribers
+            if endpoint.is_task == is_task
+        ]
+
+    def _subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
         """Return the subscriber for a message or event handler. Calls never reach such handlers."""
         second = [parameter.kind for parameter in endpoint.parameters[1:]]
         return MessageSubscriber(
@@ -169,6 +255,22 @@ class ServiceHost:
                     raise
 
         return run
+
+
+def _open_loop_path(kernel: Kernel, front_ends: FrontEnds) -> HandlerRunner | None:
+    """Give the application's event loop a data path, and return the runner for its handlers."""
+    adapter = front_ends.application
+    node = front_ends.node_for_application
+    loop = getattr(adapter, "loop", None)
+    if loop is None or not getattr(adapter, "has_data_path", False):
+        is_simulated = kernel.paths.loop is not None
+        return HandlerRunner(adapter, node) if is_simulated else None
+    # Only an asyncio application gets here, and no other should have to import asyncio.
+    from microos._execution.asyncio_scheduler import AsyncioScheduler
+
+    scheduler = AsyncioScheduler(loop, front_ends.portal, kernel.runtime.clock)
+    kernel.paths.open_in_loop(scheduler).calls.handlers.workers = scheduler
+    return HandlerRunner(SameLoopAdapter(), node, scheduler.handler_failure)
 
 
 def _can_bypass_node(service: Service, endpoint: Endpoint) -> bool:

@@ -1,0 +1,175 @@
+"""Starts the calls that an application makes through its node."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import (
+    AsyncIterable,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Mapping,
+    Sequence,
+)
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from microos._cluster.calls.outgoing import CallerStreams
+from microos._cluster.calls.streams import ItemReceiver
+from microos._cluster.kernel import Kernel
+from microos._endpoints.endpoint import BoundContract, JsonContract, TypedContract
+from microos._endpoints.remote import (
+    CallOptions,
+)
+from microos._endpoints.stream import Stream, call_with_arguments, wrap_iterators
+from microos._execution.handle import current_front_end, in_caller
+from microos._execution.scheduler import Scheduler, TaskScheduler
+from microos._values import Codec, codec_of
+from microos.discovery._discovery import Discovery
+from microos.router._middleware import filter_middleware
+from microos.router._router import Router
+from microos.router._selection import InstanceSelector
+
+T = TypeVar("T")
+
+
+class CallStarter:
+    """Turns the arguments of `Node.call` into a coroutine or a `Stream` on the right data path."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        discovery: Discovery,
+        router: Router,
+        middleware: Sequence[Callable[..., Any]],
+    ) -> None:
+        self._kernel = kernel
+        self._discovery = discovery
+        self._router = router
+        self._has_middleware = bool(
+            filter_middleware("call", middleware) or filter_middleware("attempt", middleware)
+        )
+
+    def start(
+        self,
+        contract: TypedContract,
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        options: CallOptions,
+        assumed_options: tuple[str, ...],
+    ) -> Any:
+        """Return the coroutine or the `Stream` for a call. This runs in the caller's thread."""
+        timeout, key, only = options
+        front_end = current_front_end.get()
+        if front_end is not None and front_end.is_blocking:
+            arguments = wrap_iterators(arguments, front_end)
+            if keywords:
+                wrapped = wrap_iterators((*keywords.values(),), front_end)
+                keywords = dict(zip(keywords, wrapped, strict=True))
+        values, stream = contract.without_stream(arguments, keywords)
+        if keywords or assumed_options or self._has_middleware:
+            contract = cast(TypedContract, BoundContract(contract, keywords, assumed_options))
+        if stream is None and not contract.yields:
+            return self._call_unary(contract, values, timeout, key, only)
+        return self._call_streaming(contract, values, stream, timeout, key, only)
+
+    def start_json(
+        self,
+        endpoint: str,
+        arguments: tuple[Any, ...],
+        *,
+        idempotent: bool,
+        timeout: float,
+        only: InstanceSelector | None,
+        stream_timeout: float = math.inf,
+        keywords: Mapping[str, Any] | None = None,
+    ) -> Coroutine[Any, Any, bytes] | Stream[bytes]:
+        """Call an endpoint with plain values, returning the result or each item as JSON.
+
+        Args:
+            timeout: Seconds to wait for a unary result.
+            stream_timeout: The maximum duration of a stream, in seconds.
+        """
+        service, _, function = endpoint.rpartition(".")
+        yields = "yields" in (self._discovery.schema(service, function) or {})
+        contract = JsonContract(endpoint, idempotent, yields, keywords=dict(keywords or {}))
+        if not yields:
+            return self._router._call(contract, arguments, timeout=timeout, only=only)
+        call = partial(self._router._call, contract, arguments, timeout=stream_timeout, only=only)
+        scheduler = self._kernel.calls.scheduler
+        return self._stream(scheduler, endpoint, codec_of(bytes, endpoint), call)
+
+    def _call_streaming(
+        self,
+        contract: TypedContract,
+        values: tuple[Any, ...],
+        stream: AsyncIterable[Any] | None,
+        timeout: float | None,
+        key: str | None,
+        only: InstanceSelector | None,
+    ) -> Any:
+        if timeout is None and contract.timeout is None:
+            timeout = math.inf
+        path = self._kernel.paths.for_streams(current_front_end.get())
+        scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
+
+        def route(*call: Any, streams: CallerStreams) -> Coroutine[Any, Any, Any]:
+            return self._router._call_on(path, *call, timeout, key, only, streams)
+
+        call: Callable[..., Any] = route
+        if stream is not None:
+            encode = contract.encode_item
+            call = partial(call_with_arguments, scheduler, contract.name, stream, encode, call)
+        if not contract.yields:
+            return _send_stream(scheduler, contract, values, call, self._has_middleware)
+        if self._has_middleware:
+            # Middleware operates on decoded values, so leave the encoding to the router.
+            call = partial(call, contract, values)
+        else:
+            call = partial(call, contract.encoded, (contract.encode(values),))
+        return self._stream(scheduler, contract.name, contract.result_codec, call)
+
+    @in_caller
+    async def _call_unary(
+        self,
+        contract: TypedContract,
+        arguments: tuple[Any, ...],
+        timeout: float | None,
+        key: str | None,
+        only: InstanceSelector | None,
+    ) -> Any:
+        run, call = self._kernel.paths.run, self._router._call_on
+        if self._has_middleware:
+            return await run(call, contract, arguments, timeout, key, only, None, needs_loop=True)
+        body = contract.encode(arguments)
+        return contract.decode(await run(call, contract.encoded, (body,), timeout, key, only, None))
+
+    def _stream(
+        self, scheduler: Scheduler, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]
+    ) -> Stream[T]:
+        """Return a stream of the items that `call(streams=...)` produces."""
+        results = ItemReceiver[T](
+            name,
+            codec.hint,
+            scheduler=scheduler,
+            idle=self._kernel.settings.rpc.idle,
+            at_caller=True,
+            decode=codec.decode,
+        )
+        begin = partial(call, streams=CallerStreams(None, results))
+        return Stream(begin, results)
+
+
+@in_caller
+async def _send_stream(
+    scheduler: TaskScheduler,
+    contract: TypedContract,
+    arguments: tuple[Any, ...],
+    call: Callable[..., Any],
+    has_middleware: bool,
+) -> Any:
+    """Make a call that takes a stream and returns a single value."""
+    if has_middleware:
+        return await scheduler.enter(call(contract, arguments))
+    body = contract.encode(arguments)
+    return contract.decode(await scheduler.enter(call(contract.encoded, (body,))))

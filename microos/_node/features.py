@@ -1,0 +1,236 @@
+"""Builds a node's features on its kernel, in dependency order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from microos._base.callbacks import do_nothing
+from microos._cluster.kernel import Kernel
+from microos._execution.portal.front_ends import FrontEnds
+from microos._node.calls import CallStarter
+from microos._node.node_service import node_service
+from microos.auth._auth import Auth
+from microos.auth._driver import AuthDriver
+from microos.config._config import Config
+from microos.db._databases import Databases
+from microos.discovery._discovery import Discovery
+from microos.event._events import Events
+from microos.event._group_machine import GroupMachine
+from microos.event._transient import MessageBus
+from microos.kv._driver import StoreDriver
+from microos.kv._durable import DurableStore
+from microos.kv._engine_bucket import BucketEngines
+from microos.kv._gateway import StoreGateway
+from microos.kv._kv import Kv
+from microos.kv._losses import DataLossReporter
+from microos.log._logs import Logs
+from microos.metrics._history import History
+from microos.metrics._metrics import Metrics
+from microos.metrics._reporter import MetricReporter
+from microos.monitor._checks import CheckRunner
+from microos.monitor._engine import HealthEngine
+from microos.monitor._inventory import Inventory
+from microos.monitor._inventory_recorder import InventoryRecorder
+from microos.monitor._monitor import Monitor
+from microos.monitor._own_events import ClientEventSender
+from microos.monitor._platform_events import PlatformEvents
+from microos.monitor._reports import HealthReports
+from microos.monitor._snapshot import HealthSources
+from microos.router._router import Router
+from microos.router._routes import Routes
+from microos.service._host import ServiceHost
+from microos.service._service import Service
+from microos.sync._leader_task import LeaderTasks
+from microos.sync._lock import Sync
+from microos.task._cron import schedule_tasks
+from microos.task._delayed_events import DelayedEvents
+from microos.task._inspector import TaskInspector
+from microos.task._scheduler import TaskScheduler
+from microos.task._store import TaskStore
+from microos.task._tasks import Tasks
+from microos.task._worker import TaskWorker
+from microos.trace._traces import TraceExporter, Traces
+
+
+@dataclass(frozen=True, kw_only=True)
+class Features:
+    """What a node consists of. Code in higher layers gets this from `features_of(node)`."""
+
+    # The public attributes of `Node`.
+    auth: Auth
+    config: Config
+    db: Databases
+    discovery: Discovery
+    events: Events
+    history: History
+    kv: Kv
+    logs: Logs
+    metrics: Metrics
+    monitor: Monitor
+    router: Router
+    routes: Routes
+    sync: Sync
+    tasks: Tasks
+    traces: Traces
+
+    # The parts behind them that `Node`, its startup and the admin operations need.
+    kernel: Kernel
+    auth_driver: AuthDriver
+    calls: CallStarter
+    health_reports: HealthReports
+    host: ServiceHost
+    messages: MessageBus
+    metric_reporter: MetricReporter
+    task_inspector: TaskInspector
+    task_store: TaskStore
+
+
+def build_features(
+    kernel: Kernel,
+    front_ends: FrontEnds,
+    services: Sequence[Service],
+    middleware: Sequence[Callable[..., Any]],
+    exporters: Sequence[TraceExporter],
+) -> Features:
+    """Create every feature, in every role.
+
+    A feature registers its endpoints, state machines and tasks with the kernel, and none of them
+    runs until the kernel starts.
+    """
+    settings = kernel.settings
+    names = [service.name for service in services]
+
+    # Outgoing calls.
+    discovery = Discovery(kernel)
+    router = Router(
+        kernel,
+        discovery,
+        middleware=middleware,
+        timeout=settings.rpc.timeout,
+        zone=settings.ring.zone,
+        adapter=front_ends.application,
+    )
+    calls = CallStarter(kernel, discovery, router, middleware)
+
+    # Config, locks and accounts, which live in the Raft log. Documents are scoped by the
+    # configured name, because none would match the random suffix of a client's runtime name.
+    scopes = [*names, settings.name] if settings.name else names
+    config = Config(kernel, kernel.name, scopes, front_ends.application.run_function)
+    routes = Routes(kernel, router, config)
+    sync = Sync(kernel, settings.sync, kernel.name)
+    leader_tasks = LeaderTasks(kernel, sync)
+    auth_driver = AuthDriver(kernel, settings.auth, kernel.name, names)
+    auth = Auth(kernel, auth_driver)
+
+    # The application's handlers, health checks, leader tasks and lifespan hooks.
+    checks = CheckRunner(kernel, kernel.name)
+    own_services = [*services, node_service(kernel, discovery)]
+    host = ServiceHost(
+        kernel, discovery, checks, leader_tasks, front_ends, middleware, own_services
+    )
+
+    # Buckets, which live in the ring, in the Raft log or on an external engine.
+    ring_store = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
+    engines = None
+    if settings.kv.backend or settings.kv.backends:
+        engines = BucketEngines(kernel, ring_store)
+    durable_store = DurableStore(kernel, engines.require_embedded if engines else do_nothing)
+    losses = DataLossReporter(kernel, ring_store)
+    kv = Kv(kernel, ring_store, durable_store, losses.machine, settings.kv.timeout, engines)
+    if settings.ring.participate:
+        StoreGateway(kernel, ring_store, durable_store).serve()
+
+    # Messages, events and tasks. A delayed event waits in the task store, and a task travels as an
+    # event to a consumer group, so the last two share the store and the groups.
+    messages = MessageBus(kernel, discovery, host.message_subscribers())
+    groups = GroupMachine()
+    task_store = TaskStore(kernel, groups)
+    events = Events(
+        kernel,
+        messages,
+        groups,
+        DelayedEvents(kernel, task_store),
+        name=kernel.name,
+        origin=kernel.local.service or kernel.name,
+    )
+    tasks = Tasks(kernel, task_store)
+    task_inspector = TaskInspector(task_store, sync._machine, discovery)
+    if not settings.client:
+        TaskScheduler(task_store, events).start()
+    for declared, subscriber in host.event_subscribers():
+        events._add_consumer(declared, subscriber)
+    for declared, subscriber in host.task_functions():
+        worker = TaskWorker(task_store, events._consumer_groups, declared, subscriber)
+        events._consumer_groups.add(worker)
+    leader_tasks.add(schedule_tasks(task_inspector, host.schedules()))
+
+    db = Databases(
+        kernel,
+        discovery,
+        router,
+        config,
+        events,
+        leader_tasks,
+        name=kernel.name,
+        offer=host.serve_builtin,
+    )
+
+    # Telemetry.
+    metric_reporter = MetricReporter(kernel, kv, names)
+    metrics = Metrics(kernel, metric_reporter)
+    primary_service = names[0] if names else ""
+    traces = Traces(kernel, kv, settings.trace, kernel.name, primary_service, exporters)
+    logs = Logs(kernel, kernel.name, discovery, config)
+    history = History(kernel, kv, discovery)
+
+    # Health, which comes last because it reads most of the other features.
+    inventory = Inventory(kernel, discovery)
+    health_reports = HealthReports(kernel, discovery, inventory, checks, router, kv)
+    sources = HealthSources(
+        kernel=kernel,
+        auth=auth,
+        discovery=discovery,
+        events=events,
+        history=history,
+        inventory=inventory,
+        kv=kv,
+        reports=health_reports,
+        sync=sync,
+        task_inspector=task_inspector,
+    )
+    monitor = Monitor(kernel, discovery, inventory, health_reports, HealthEngine(sources))
+    if not kernel.local.never_holds_log:
+        InventoryRecorder(kernel, discovery, inventory).start()
+    if settings.event.platform and settings.client:
+        ClientEventSender(kernel).start()
+    elif settings.event.platform:
+        PlatformEvents(kernel, events, kernel.name).start()
+
+    return Features(
+        auth=auth,
+        config=config,
+        db=db,
+        discovery=discovery,
+        events=events,
+        history=history,
+        kv=kv,
+        logs=logs,
+        metrics=metrics,
+        monitor=monitor,
+        router=router,
+        routes=routes,
+        sync=sync,
+        tasks=tasks,
+        traces=traces,
+        kernel=kernel,
+        auth_driver=auth_driver,
+        calls=calls,
+        health_reports=health_reports,
+        host=host,
+        messages=messages,
+        metric_reporter=metric_reporter,
+        task_inspector=task_inspector,
+        task_store=task_store,
+    )

@@ -1,0 +1,360 @@
+"""The health reports that nodes ask of each other: checks, usage, symptoms and reachability.
+
+This module holds both ends of each query. `Monitor` presents the results to applications, and the
+health engine applies its rules to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+
+import msgspec
+import trio
+
+from microos._base.codec import Decoder, encode
+from microos._base.version import microos_version
+from microos._cluster.calls.broadcast import ClusterQuery
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.kernel import Kernel
+from microos._cluster.membership.health import HEALTH, Health
+from microos._net.diagnostics import LinkUp
+from microos._security.access import AccessDenied
+from microos._telemetry import process_metrics as process
+from microos.discovery._discovery import Discovery
+from microos.gossip.members import MemberState
+from microos.kv._kv import Kv
+from microos.monitor._checks import CheckResult, CheckRunner
+from microos.monitor._inventory import Inventory
+from microos.monitor._reachability import ReachabilityProber, ReachabilityReport, read_reports
+from microos.monitor._symptoms import collect_symptoms, read_symptoms
+from microos.monitor._usage import ResourceUsage, UsageAndSymptoms, usage_from_metrics
+from microos.router._router import Router
+
+CHECKS = "microos.checks"
+"""The internal endpoint that returns a node's `CheckResult` list."""
+
+USAGE = "microos.usage"
+"""The internal endpoint that returns a node's `ResourceUsage`."""
+
+DENIALS = "microos.denials"
+"""The internal endpoint that returns the requests that a node has denied, with their counts."""
+
+REACHABILITY = "microos.reachability"
+"""The internal endpoint that probes the network, and returns `ReachabilityReport`s by node name.
+
+The request lists the nodes that the caller can't reach, such as clients behind NAT. A member that
+has a link to one of them adds that node's report to its own.
+"""
+
+SYMPTOMS = "microos.symptoms"
+"""The internal endpoint that returns a node's `ResourceUsage` and its encoded `Symptoms`."""
+
+FORWARD_MARGIN = 0.25
+"""Seconds before its own deadline at which a member stops waiting for those nodes."""
+
+DISK_WAIT = 0.25
+"""The write latency, in seconds, above which a node reports its symptoms without using its disk."""
+
+DIAL_BACK_DELAY = 0.5
+"""Seconds between a node's first link and its dial-back check, which mustn't slow its startup."""
+
+
+GRACE_PERIODS = 10
+"""Extra probe periods to wait before reporting a broken link, to tolerate packet loss."""
+
+
+_decode_names: Decoder[list[str]] = Decoder(list[str])
+
+_CountedDenials = list[tuple[AccessDenied, tuple[int, float]]]
+
+
+class ClusterChecks(msgspec.Struct, frozen=True):
+    """The result of `node.monitor.checks`.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.check
+        ... async def database() -> None: ...
+        >>> found = await node.monitor.checks()
+        >>> [check.name for check in found.checks], found.missing
+        (['database'], ())
+    """
+
+    checks: list[CheckResult]
+    """The check results, sorted by service, check name and node."""
+    missing: tuple[str, ...]
+    """The names of the nodes that didn't respond in time."""
+
+
+class ServiceHealth(msgspec.Struct, frozen=True):
+    """The aggregate health of a service's instances, as returned by `node.monitor.services`.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> await node.wait_ready()
+        >>> (service,) = node.monitor.services()
+        >>> service.service, service.health, service.passing, service.down_since
+        ('stock', 'passing', 1, None)
+    """
+
+    service: str
+    """The service name."""
+    health: Health
+    """The health of the service's least healthy instance, or `critical` if it has none."""
+    passing: int
+    """The number of instances whose health is `passing`."""
+    warning: int
+    """The number of instances whose health is `warning`."""
+    critical: int
+    """The number of instances whose health is `critical`."""
+    down_since: float | None = None
+    """When the service lost its last instance, as Unix time, or None if it has instances."""
+
+
+class Readiness(msgspec.Struct, frozen=True):
+    """The result of a readiness probe."""
+
+    reason: str
+    """Why the node shouldn't receive traffic, or an empty string if it is ready."""
+    summary: str
+    """The reason without addresses or exception text, for unauthenticated clients."""
+    checks: list[CheckResult]
+
+
+class HealthReports:
+    """Reports this node's health to other nodes, and asks for theirs."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        discovery: Discovery,
+        inventory: Inventory,
+        checks: CheckRunner,
+        router: Router,
+        kv: Kv,
+    ) -> None:
+        self._kernel = kernel
+        self._discovery = discovery
+        self._inventory = inventory
+        self._checks = checks
+        self._router = router
+        self._kv = kv
+        self._prober = ReachabilityProber(kernel, router)
+        self._checks_query = ClusterQuery[list[CheckResult]](
+            kernel,
+            CHECKS,
+            self._handle_checks,
+            list[CheckResult],
+            "health",
+            "microos:service:read",
+            attribute=lambda checks, client: [
+                each for each in checks if kernel.members.may_announce(client.node_id, each.service)
+            ],
+        )
+        self.usage_query = ClusterQuery[ResourceUsage](
+            kernel, USAGE, self._handle_usage, ResourceUsage, "status", "microos:node:read"
+        )
+        self.denials_query = ClusterQuery[_CountedDenials](
+            kernel,
+            DENIALS,
+            self._handle_denials,
+            _CountedDenials,
+            "policy.denials",
+            "microos:policy:read",
+        )
+        # The reports stay encoded, so that each can be validated on its own.
+        self.reachability_query = ClusterQuery[dict[str, bytes]](
+            kernel,
+            REACHABILITY,
+            self._handle_reachability,
+            dict[str, bytes],
+            "doctor",
+            "microos:node:read",
+            attribute=lambda reports, client: {client.name: reports.get(client.name, b"")},
+            redact=lambda body: encode(()),
+        )
+        self.symptoms_query = ClusterQuery[UsageAndSymptoms](
+            kernel, SYMPTOMS, self._handle_symptoms, UsageAndSymptoms, "doctor", "microos:node:read"
+        )
+        kernel.transport.links.on_probe = self._prober.serve_probe
+        kernel.members.gossip.on_echo = self._prober.receive_echo
+        self._has_peer = False
+        self._is_dial_back_started = False
+        kernel.telemetry.subscribe(LinkUp, self._start_dial_back)
+        kernel.members.on_change(self._start_dial_back)
+
+    def services(self) -> tuple[ServiceHealth, ...]:
+        """Return the health of every known service. See `Monitor.services`."""
+        found = {name: self._health(name) for name in self._discovery.services()}
+        for outage in self._inventory.service_outages():
+            found[outage.name] = ServiceHealth(outage.name, "critical", 0, 0, 0, outage.since)
+        return tuple(found[name] for name in sorted(found))
+
+    def _health(self, service: str) -> ServiceHealth:
+        found = [instance.health for instance in self._discovery.instances(service)]
+        worst: Health = max(found, key=HEALTH.index, default="passing")
+        return ServiceHealth(service, worst, *(found.count(each) for each in HEALTH))
+
+    def readiness(self) -> Readiness:
+        """Return whether this node should receive traffic, along with its check results.
+
+        A node is ready once it has synced its data (see `Node.wait_ready`), unless a health check
+        is critical or the node is shutting down. This method performs no I/O.
+        """
+        phase, checks = self._kernel.members.health.phase, self._checks.results()
+        failed = {
+            f"health check {result.service}.{result.name} is failing": result.note
+            for result in checks
+            # Ignore database checks, since queries can be routed through another node.
+            if result.state == "critical" and not result.service.startswith("db.")
+        }
+        if phase == "starting":
+            reason = self._kernel.readiness.reason() or "not ready yet"
+            summary = "the node is starting; `microos status` says what it is waiting for"
+        elif phase == "draining":
+            reason = summary = "the node is stopping"
+        elif reason := self._kernel.readiness.missing_data():
+            summary = "the node lacks some of its data; `microos status` says which"
+        else:
+            reason = "; ".join(f"{problem}: {note}" for problem, note in failed.items())
+            summary = "; ".join(failed)
+        return Readiness(reason, summary, checks)
+
+    async def query_checks(
+        self, service: str, nodes: Collection[str] | None, timeout: float
+    ) -> ClusterChecks:
+        responses, missing = await self._checks_query.ask(b"", timeout, nodes=nodes)
+        checks = [
+            msgspec.structs.replace(result, node=name)
+            for name, results in responses.items()
+            for result in results
+            if service in ("", result.service)
+        ]
+        checks.sort(key=lambda result: (result.service, result.name, result.node))
+        return ClusterChecks(checks, missing)
+
+    async def failing_checks(self, timeout: float, service: str = "") -> ClusterChecks:
+        """Like `checks`, but only for failures, so it only queries nodes that gossip one."""
+        nodes = {
+            each.node
+            for each in self._discovery.all_instances()
+            if each.health != "passing" and each.reachable and service in ("", each.service)
+        }
+        if not nodes:
+            return ClusterChecks([], ())
+        found = await self.query_checks(service, nodes, timeout)
+        failing = [each for each in found.checks if each.state in ("warning", "critical")]
+        return ClusterChecks(failing, found.missing)
+
+    async def failing_engines(self, timeout: float) -> list[tuple[str, str, str]]:
+        """Return the setting, the node's name and the problem for each failing engine probe."""
+        reports, _ = await self.symptoms_query.ask(b"", timeout)
+        return sorted(
+            (setting, name, problem)
+            for name, (_, report) in reports.items()
+            if (symptoms := read_symptoms(report, is_trusted=False))
+            for setting, _, problem, _ in symptoms.engines
+            if problem
+        )
+
+    async def probe_network(
+        self, unreached: Sequence[str], timeout: float
+    ) -> dict[str, ReachabilityReport]:
+        """Have every node probe its peers, and return the reports by node name.
+
+        Args:
+            unreached: The names of the nodes that other members should ask on our behalf.
+        """
+        responses, _ = await self.reachability_query.ask(encode(unreached), timeout)
+        encoded = {name: each for found in responses.values() for name, each in found.items()}
+        return read_reports(encoded, self._kernel.members.all())
+
+    def _start_dial_back(self, link: LinkUp | None = None) -> None:
+        """Start the dial-back check, once this node has found a peer and must be dialable."""
+        kernel, clock = self._kernel, self._kernel.runtime.clock
+        self._has_peer |= link is not None
+        if self._is_dial_back_started or not self._has_peer:
+            return
+
+        async def check() -> None:
+            await clock.sleep_until(clock.now() + DIAL_BACK_DELAY)
+            await self._prober.dial_back.check()
+
+        if any(m.node_id == kernel.node_id and not m.is_leaf for m in kernel.members.all()):
+            self._is_dial_back_started = True
+            kernel.tasks.spawn(check)
+
+    async def _handle_reachability(self, call: IncomingCall) -> bytes:
+        kernel, unreached = self._kernel, frozenset(_decode_names(call.body))
+        linked = {
+            member.node_id
+            for member in kernel.members.all()
+            if member.name in unreached and kernel.transport.links.is_linked(member.node_id)
+        }
+        reports: dict[str, bytes] = {}
+
+        async def forward() -> None:
+            timeout = call.deadline - kernel.runtime.clock.now() - FORWARD_MARGIN
+            responses, _ = await self.reachability_query.collect(encode(()), timeout, nodes=linked)
+            for each in responses.values():
+                reports.update(each)
+
+        async with trio.open_nursery() as nursery:
+            if linked and not kernel.settings.client:
+                nursery.start_soon(forward)
+            own = await self._prober.report(self._unheard())
+        return encode({**reports, self._kernel.name: encode(own)})
+
+    async def _handle_checks(self, call: IncomingCall) -> bytes:
+        return encode(self._checks.results())
+
+    async def _handle_denials(self, call: IncomingCall) -> bytes:
+        return encode(list(self._kernel.access_control.denials.items()))
+
+    async def _handle_usage(self, call: IncomingCall) -> bytes:
+        return encode(await self._resource_usage())
+
+    async def _handle_symptoms(self, call: IncomingCall) -> bytes:
+        symptoms = collect_symptoms(self._kernel, self._router, self._kv)
+        # Asking a slow disk for its free space would make the whole node look unresponsive.
+        is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT
+        usage = await self._resource_usage(reads_disk=not is_slow, has_handlers=False)
+        return encode((usage, encode(symptoms)))
+
+    async def _resource_usage(
+        self, *, reads_disk: bool = True, has_handlers: bool = True
+    ) -> ResourceUsage:
+        kernel, free, size = self._kernel, 0.0, 0.0
+        if reads_disk and kernel.settings.data_dir is not None:
+            with suppress(OSError):
+                free, size = await kernel.runtime.disk.space()
+        names = ["microos_loop_delay_seconds", *["microos_handler_duration_seconds"] * has_handlers]
+        families = [
+            *process.collect(),
+            *(kernel.telemetry.metrics.by_name[n].collect() for n in names),
+        ]
+        return msgspec.structs.replace(
+            usage_from_metrics(self._kernel.name, {family.name: family for family in families}),
+            disk_free=free,
+            disk_size=size,
+            version=microos_version(),
+            time=kernel.runtime.clock.wall(),
+            reason=kernel.readiness.reason(),
+            unheard=self._unheard(),
+        )
+
+    def _unheard(self) -> tuple[str, ...]:
+        """Return the names of the members whose link to this node is broken in either direction.
+
+        A probe succeeds only if the link works in both directions. In every third probe period,
+        each member probes its next peer in round-robin order, so there is an upper bound on the
+        time between successful probes on a healthy link.
+        """
+        kernel = self._kernel
+        members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
+        probed = set(kernel.members.gossip.core.probed_regularly())
+        living = [m for m in members if m.state is MemberState.ALIVE and m.node_id in probed]
+        silence = (3 * len(living) + GRACE_PERIODS) * kernel.settings.gossip.probe_interval
+        after = kernel.runtime.clock.now() - silence
+        return tuple(m.name for m in living if heard[m.node_id] < after and m.since < after)
