@@ -289,7 +289,7 @@ class AdminCaller:
         # Load the current authorization policy first. Otherwise, a node with a stale copy could
         # allow unauthorized policy changes.
         if scope == ADMIN or (scope and not self.access.is_known and not operation.before_join):
-            await self.access.learn(min(self.timeout, POLICY_LOAD_TIMEOUT))
+            await self.access.authority.load_policy(min(self.timeout, POLICY_LOAD_TIMEOUT))
         return await self._require(operation, scope, "command")
 
     async def _require(self, operation: AdminOperation, scope: str, kind: ActorKind) -> Actor:

@@ -128,7 +128,7 @@ class ClientGateway:
     async def _present_token(self, call: IncomingCall) -> bytes:
         if call.body:
             rejected = call.body.decode(errors="replace")
-            return (await self._access.renewed(rejected, call.deadline)).encode()
+            return (await self._access.authority.renewed(rejected, call.deadline)).encode()
         own = self._access.own
         return b"" if own is None else own.token.encode()
 
@@ -149,5 +149,5 @@ class ClientGateway:
     async def _verify(self, token: str, recipient: TokenRecipient) -> tuple[Identity | None, str]:
         access = self._access
         if not access.is_known:
-            await access.learn(POLICY_LOAD_TIMEOUT)
+            await access.authority.load_policy(POLICY_LOAD_TIMEOUT)
         return await access.identify(token, recipient)

@@ -8,7 +8,7 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     access      the authorization policy         ring       key ownership
     gateway     requests of untrusted clients    paths      data paths outside this thread
     readiness   why the node isn't ready         shutdown   draining and handovers
-    engines     probes of external engines
+    engines     probes of external engines       denials    the requests that were denied
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
@@ -22,18 +22,22 @@ from typing import TYPE_CHECKING
 import trio
 
 from microos._cluster.access_control import AccessControl
+from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.machines import MachineRegistry
+from microos._cluster.consensus.member.leader_watch import LeaderWatch
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.role import RaftRole
+from microos._cluster.denials import DenialLog
 from microos._cluster.engines import EngineMonitor
 from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.gateway import ClientGateway
 from microos._cluster.local_node import LocalNode
-from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.ring import RingOwnership
+from microos._cluster.membership.roster import MEMBERS, ClientRoster, MemberTableServer
+from microos._cluster.membership.untrusted import UntrustedClient
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.reencryption import Reencryption
 from microos._cluster.shutdown.sequence import ShutdownSequence
@@ -49,6 +53,7 @@ from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
 from microos._net.diagnostics import LinkLost
+from microos._security.access import Authorizer
 from microos._telemetry.log_record import log_event
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
@@ -56,7 +61,8 @@ from microos.raft.diagnostics import BecameLeader
 from microos.raft.sessions import CLUSTER_VERSION
 
 if TYPE_CHECKING:
-    from microos._cluster.admission.keys import RegisteredKeys
+    from microos._cluster.admission.admission import AdmissionController
+    from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
 
 
 class Kernel:
@@ -64,101 +70,145 @@ class Kernel:
 
     def __init__(self, local: LocalNode) -> None:
         self.local = local
-        self.runtime = runtime = local.runtime
+        self.runtime = local.runtime
         self.settings = local.settings
         self.node_id = local.node_id
         self.name = local.name
         self.http_address = ""
         """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
-        self.tasks = tasks = NodeTasks(runtime)
-        self.telemetry = telemetry = NodeTelemetry(local, tasks)
-        self.machines = MachineRegistry(telemetry)
-        self.engines = EngineMonitor(local, tasks, telemetry)
-        self.access_control = AccessControl(local, tasks, telemetry)
-        self.access = self.access_control.policy
 
-        keys = None
-        self.registered = None
+        self.tasks = NodeTasks(self.runtime)
+        self.telemetry = NodeTelemetry(local, self.tasks)
+        self.machines = MachineRegistry(self.telemetry)
+        self.engines = EngineMonitor(local, self.tasks, self.telemetry)
+
+        # Who may connect, and what they may do.
+        self.denials = DenialLog(self.runtime, self.telemetry)
+        self.registered: RegisteredKeys | None = None
         """The admitted machines, if the cluster uses join tokens."""
+        keys = None
         if local.credentials:
+            # Only a cluster with join tokens needs this code, which loads `cryptography`.
             from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
 
             if not local.is_untrusted:
-                keys = ClusterKeys(local, local.credentials, self.access_control)
+                keys = ClusterKeys(local, local.credentials, self.denials)
             self.registered = keys or RegisteredKeys(local.credentials)
         self.keyring = keys.secrets if keys is not None else local.shared_keyring
         """The keyring that encrypts stored values, or None if this node has no secret."""
-        self.transport = transport = NodeTransport(
-            local, tasks, telemetry, self.access, self.registered, keys
-        )
-        self.calls = calls = transport.calls
-        self.gateway = ClientGateway(calls, self.access)
-        self.paths = transport.paths
-        self.members = members = MemberDirectory(local, transport.gossip, self.registered)
-        self.access.may_announce = members.may_announce
-        self.finder = finder = ClusterFinder(local, transport, members)
+        self.access = self._create_authorizer()
+        self.access_control = AccessControl(self.access)
 
-        self.log = log = ReplicatedLog(local, telemetry, members, lambda: self.readiness.reason())
-        self.ring = RingOwnership(local, telemetry, calls, members, log)
-        self.readiness: NodeReadiness = NodeReadiness(
-            local, telemetry, members, log, finder, self.registered
+        # The network.
+        self.transport = NodeTransport(
+            local, self.tasks, self.telemetry, self.access, self.registered, keys
         )
-        self.quorum_probe = probe = QuorumProbe(local, calls, members, log)
-        self.shutdown = ShutdownSequence(local, telemetry, transport, members, log, probe)
-        self.reencryption = Reencryption(runtime.clock, tasks, log, self.keyring)
-        self.admission = None
+        self.calls = self.transport.calls
+        self.paths = self.transport.paths
+        self.members = self.transport.members
+        self.gateway = ClientGateway(self.calls, self.access)
+        self.finder = ClusterFinder(local, self.transport, self.members)
+
+        # The Raft log, and what is built on it.
+        current = CurrentGroup()
+        self.readiness = NodeReadiness(
+            local, self.telemetry, self.members, current, self.finder, self.registered
+        )
+        self.log = ReplicatedLog(
+            local, self.telemetry, self.members, current, self.readiness.reason
+        )
+        self.ring = RingOwnership(local, self.telemetry, self.calls, self.members, self.log)
+        self.machines.register(self.ring.machine, self.ring.report_event)
+        self.reencryption = Reencryption(self.runtime.clock, self.tasks, self.log, self.keyring)
+        # A new leader may use a different primary secret, which requires re-encryption.
+        self.telemetry.subscribe(BecameLeader, self.reencryption.start)
+        self.admission = None if keys is None else self._create_admission(keys)
         """Admits and revokes members, if the cluster uses join tokens."""
-        if keys is not None:
-            from microos._cluster.admission.admission import AdmissionController
+        self.quorum_probe = QuorumProbe(local, self.calls, self.members, self.log)
+        self.tasks.on_start(self.quorum_probe.run)
+        self.shutdown = ShutdownSequence(
+            local, self.telemetry, self.transport, self.members, self.log, self.quorum_probe
+        )
 
-            self.admission = AdmissionController(
-                local, keys, self.access, transport, members, finder.seeds, log, self.reencryption
-            )
-
+        # This node's role in the Raft group.
         parts = GroupParts(
-            local, telemetry, self.access_control, transport, members, self.machines, self.gateway
+            local,
+            self.telemetry,
+            self.access,
+            self.denials,
+            self.transport,
+            self.members,
+            self.machines,
+            self.gateway,
         )
-        self.epochs = EpochMonitor(parts, log, finder, self.readiness)
+        self.epochs = EpochMonitor(parts, self.log, self.finder, self.readiness)
         self._role = RaftRole(
-            parts, log, self.ring, finder, self.epochs, self.readiness, self.shutdown
+            parts,
+            current,
+            self.log,
+            self.ring,
+            self.finder,
+            self.epochs,
+            self.readiness,
+            self.shutdown,
         )
-        self._connect_parts()
+        if not local.never_holds_log:
+            self._watch_leader()
         if self.registered is not None:
-            self._connect_untrusted_clients(parts, self.registered)
+            self.machines.on_history_replaced(self.registered.trust_registry)
+            if local.is_untrusted:
+                self._join_as_untrusted_client(parts, self.registered)
+            else:
+                self._serve_untrusted_clients()
 
-    def _connect_untrusted_clients(self, parts: GroupParts, keys: RegisteredKeys) -> None:
-        from microos._cluster.membership.roster import ClientRoster, MemberTableServer
+    def _create_authorizer(self) -> Authorizer:
+        local = self.local
+        # Rules can't be enforced without a cluster secret, so there is then nothing to wait for.
+        is_encrypted = self.keyring is not None or local.is_untrusted
+        return Authorizer(
+            local.service,
+            # Config reads are authorized in the caller's thread.
+            self.tasks.portal.marshal(self.denials.report),
+            is_known=not is_encrypted or local.has_state,
+            has_account=bool(self.settings.auth.client_id),
+            may_announce=None if self.registered is None else self.registered.may_announce,
+        )
 
-        self.machines.on_history_replaced(keys.trust_registry)
+    def _create_admission(self, keys: ClusterKeys) -> AdmissionController:
+        from microos._cluster.admission.admission import AdmissionController  # Not for clients.
+
+        admission = AdmissionController(
+            self.local,
+            keys,
+            self.access,
+            self.transport,
+            self.members,
+            self.finder.seeds,
+            self.log,
+            self.reencryption,
+        )
+        self.transport.links.serve_admissions(admission.serve)
+        self.machines.register(admission.registry, admission.on_event)
+        self.tasks.on_start(admission.run)
+        return admission
+
+    def _watch_leader(self) -> None:
+        watch = LeaderWatch(self.local, self.tasks, self.transport.links, self.members, self.log)
+        self.telemetry.subscribe(LinkLost, watch.link_lost)
+
+    def _serve_untrusted_clients(self) -> None:
         roster = ClientRoster()
-        if not self.local.is_untrusted:
-            self.machines.register(roster, lambda _: self.members.gossip.report(roster.members()))
-            MemberTableServer(self.runtime.clock, self.calls, self.members)
-            return
-        from microos._cluster.membership.untrusted import UntrustedClient
+        self.machines.register(roster, lambda _: self.members.gossip.report(roster.members()))
+        table = MemberTableServer(self.runtime.clock, self.members)
+        self.calls.untrusted_handlers[MEMBERS] = table.serve
+        self.calls.handlers.undrained[MEMBERS] = None
 
+    def _join_as_untrusted_client(self, parts: GroupParts, keys: RegisteredKeys) -> None:
         client = UntrustedClient(parts, keys, self.log, self.finder.seeds, self.quorum_probe)
-        self.machines.register(roster)
+        self.machines.register(ClientRoster())
         self.machines.register(keys.registry, client.on_registry_event)
         self.tasks.on_start(client.run)
         self.shutdown.on_leave(client.leave)
-
-    def _connect_parts(self) -> None:
-        self.transport.log_holders = self.members.with_log
-        self.machines.register(self.ring.machine, self.ring.report_event)
-        if self.admission is not None:
-            self.machines.register(self.admission.registry, self.admission.on_event)
-            self.tasks.on_start(self.admission.run)
-        self.tasks.on_start(self.quorum_probe.run)
-        # A new leader may use a different primary secret, which requires re-encryption.
-        self.telemetry.subscribe(BecameLeader, self.reencryption.start)
-        if not self.local.never_holds_log:
-            from microos._cluster.consensus.member.leader_watch import LeaderWatch
-
-            watch = LeaderWatch(
-                self.local, self.tasks, self.transport.links, self.members, self.log
-            )
-            self.telemetry.subscribe(LinkLost, watch.link_lost)
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start all of the node's tasks in `nursery`."""

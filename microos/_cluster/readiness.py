@@ -16,7 +16,7 @@ import trio
 
 from microos._base.clock import next_second
 from microos._cluster.consensus.client.group import ClientGroup
-from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.diagnostics import DiskFull, DiskWritable
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode
@@ -43,7 +43,7 @@ class NodeReadiness:
     _local: LocalNode
     _telemetry: NodeTelemetry
     _members: MemberDirectory
-    _log: ReplicatedLog
+    _current: CurrentGroup
     _finder: ClusterFinder
     _keys: RegisteredKeys | None
 
@@ -72,13 +72,13 @@ class NodeReadiness:
     @property
     def is_ready(self) -> bool:
         """Whether this node is in the Raft group, has caught up, and has working storage."""
-        return self._log.caught_up.is_set() and self.storage != "failed"
+        return self._current.caught_up.is_set() and self.storage != "failed"
 
     @property
     def storage(self) -> str:
         if self.disk_problem:
             return "full"
-        return self._log.group.storage if self._log.group is not None else "ok"
+        return self._current.group.storage if self._current.group is not None else "ok"
 
     @property
     def seeds_exhausted(self) -> bool:
@@ -96,16 +96,16 @@ class NodeReadiness:
             NoQuorumError: If the node isn't ready in time. The message includes the reason.
         """
         with self._clock.timeout_at(self._clock.now() + timeout):
-            while not self._log.caught_up.is_set():
-                await self._log.caught_up.wait()
-        if not self._log.caught_up.is_set():
+            while not self._current.caught_up.is_set():
+                await self._current.caught_up.wait()
+        if not self._current.caught_up.is_set():
             raise NoQuorumError(f"not ready after {timeout:g} s: {self.reason()}")
 
     def missing_data(self) -> str:
         """Return what this node still needs to become ready, or an empty string once it is."""
         if self.has_data.is_set():
             return ""
-        if not self._log.caught_up.is_set():
+        if not self._current.caught_up.is_set():
             return self.reason() or "not ready yet"
         unmet = [(missing, what) for missing in self._unmet if (what := missing())]
         self._unmet = [missing for missing, _ in unmet]
@@ -115,7 +115,7 @@ class NodeReadiness:
 
     def reason(self) -> str:
         """Return why this node can't serve requests, or an empty string if it can."""
-        local, group, is_ready = self._local, self._log.group, self._log.caught_up.is_set()
+        local, group, is_ready = self._local, self._current.group, self._current.caught_up.is_set()
         if self.disk_problem:
             return self.disk_problem
         if group is not None:
@@ -176,7 +176,7 @@ class NodeReadiness:
             elif self.unreachable and self.unreachable in reason:
                 continue  # It has been logged, and the rest of the reason is only a symptom.
             elif reason not in logged and self.storage == "ok":  # Storage has its own events.
-                has_problem = not self._log.caught_up.is_set() and self._seed_problems()
+                has_problem = not self._current.caught_up.is_set() and self._seed_problems()
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
                     log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
                     logged.append(reason)
@@ -189,6 +189,6 @@ class NodeReadiness:
         )
         if self._keys is not None and self._keys.admission_error:
             problems.append(self._keys.admission_error)
-        if self._log.group is None:
+        if self._current.group is None:
             problems += seeds.bootstrap_problems(local.address) + self._finder.problems()
         return problems

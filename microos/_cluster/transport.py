@@ -10,7 +10,10 @@ The transport also decides which peers are allowed to connect.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
+
+import trio
 
 from microos._base import limits
 from microos._base.duration import DerivedTimeouts
@@ -25,12 +28,16 @@ from microos._base.types import (
     registered_id,
 )
 from microos._cluster.admission.credentials import admission_tls
+from microos._cluster.calls.data_path import DataPath, DataPathFactory, run_simulated_path
 from microos._cluster.calls.driver import CallDriver
-from microos._cluster.data_path.paths import DataPaths
 from microos._cluster.local_node import LocalNode
+from microos._cluster.membership.address_book import AddressBook
+from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.driver import GossipDriver
+from microos._cluster.rendezvous import Rendezvous
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
+from microos._execution.data_paths import DataPaths
 from microos._execution.scheduler import TrioScheduler
 from microos._net.diagnostics import (
     DialFailed,
@@ -54,7 +61,9 @@ from microos.gossip.members import CLIENT, LEAF, OBSERVER, LocalMember
 
 if TYPE_CHECKING:
     from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
-    from microos._cluster.rendezvous import Rendezvous
+
+DRAIN_POLL_INTERVAL = 0.01
+"""Seconds between checks of the application's handlers, whose loop may be too busy to report."""
 
 DUPLICATE_EXIT_DELAY = 0.2
 """Seconds that a duplicate process delays its exit, so that the original receives its `Hello`."""
@@ -67,7 +76,7 @@ OTHER_CLUSTER_AGE = 600.0
 
 
 class NodeTransport:
-    """A node's links, with the gossip and RPC drivers on top of them."""
+    """A node's links, with the RPC drivers, gossip and the member table on top of them."""
 
     def __init__(
         self,
@@ -90,23 +99,18 @@ class NodeTransport:
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
         """The time and source of each foreign cluster's last connection attempt."""
         self._is_copy = False
-        self._rendezvous: Rendezvous | None = None
-        self.log_holders: Callable[[], Sequence[NodeId]] = tuple
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """Handlers for the role-dependent channels. Frames without a handler are dropped."""
-        self.calls = CallDriver(
-            scheduler=TrioScheduler(self._clock),
-            send=self._send_calls,
-            is_backlogged=lambda node_id, resume: self.links.is_backlogged(node_id, resume),
-            on_error=telemetry.internal_error,
-            name_of=lambda node_id: self.gossip.name_of(node_id),
-        )
-        self.calls.open(local.node_id, local.service)
-        if local.is_untrusted:
-            self.calls.request_token = access.request_token
-        self.links: LinkManager = self._create_links()
-        self.paths = DataPaths(local, tasks, telemetry, self.calls, self.links)
-        self.gossip: GossipDriver = self._create_gossip()
+
+        # Each part sends through the ones before it. Whatever arrives travels the other way, so it
+        # passes through the methods of this class, none of which is called until the node starts.
+        self._address_book = AddressBook()
+        self.links = self._create_links()
+        self.calls = self._create_calls(access)
+        self.paths = self._create_paths()
+        self.gossip = self._create_gossip()
+        self.members = MemberDirectory(local, self.gossip, registered)
+        self._rendezvous = Rendezvous(local, tasks, self.links)
 
     def _create_links(self) -> LinkManager:
         local = self._local
@@ -116,10 +120,10 @@ class NodeTransport:
             clock=self._clock,
             random=local.runtime.random("links"),
             network=local.runtime.network,
-            address_of=lambda node_id: self.gossip.address_of(node_id),
+            address_of=self._address_book.address_of,
             dial_leaf=self._dial_leaf,
             on_frame=self._frame,
-            on_calls=self.calls.receive,
+            on_calls=self._receive_calls,
             on_diagnostic=self._on_link_diagnostic,
             on_error=self._telemetry.internal_error,
             admit=self._admit,
@@ -148,8 +152,32 @@ class NodeTransport:
             entropy=local.runtime.entropy,
         )
 
+    def _create_calls(self, access: Authorizer) -> CallDriver:
+        local = self._local
+        calls = CallDriver(
+            scheduler=TrioScheduler(self._clock),
+            send=self._send_calls,
+            is_backlogged=self.links.is_backlogged,
+            on_error=self._telemetry.internal_error,
+            name_of=self._address_book.name_of,
+            request_token=access.request_token if local.is_untrusted else None,
+        )
+        calls.open(local.node_id, local.service)
+        self.links.data.serve_in_node(calls)
+        return calls
+
+    def _create_paths(self) -> DataPaths[DataPath]:
+        factory = DataPathFactory(self._local, self._tasks, self.calls, self.links)
+        paths = DataPaths(factory, self._tasks.portal, self._clock, self._telemetry.internal_error)
+        if self._local.runtime.simulates_data_path:
+            scheduler = TrioScheduler(self._clock)
+            path = paths.open_in_node_loop(scheduler)
+            self._tasks.on_start(partial(run_simulated_path, path, scheduler))
+        return paths
+
     def _create_gossip(self) -> GossipDriver:
-        local, settings = self._local, self._local.settings
+        local = self._local
+        settings = local.settings
         role = {CLIENT: LEAF} if settings.client else {OBSERVER: ""}
         labels = role if local.never_holds_log else {}
         return GossipDriver(
@@ -168,34 +196,45 @@ class NodeTransport:
             label=label_hash(settings.cluster),
             udp=None if local.is_untrusted else local.udp,
             links=self.links,
+            address_book=self._address_book,
             keyring=self._keyring,
             user_credential=local.user_credential,
             on_diagnostic=self._on_gossip_diagnostic,
             on_error=self._telemetry.internal_error,
         )
 
-    def _load_rendezvous(self) -> Rendezvous:
-        if self._rendezvous is None:
-            from microos._cluster.rendezvous import Rendezvous  # Few nodes ever need it.
-
-            self._rendezvous = Rendezvous(self._local, self._tasks, self.links)
-        return self._rendezvous
-
     async def _dial_leaf(self, address: Address, node_id: NodeId) -> DialResult | None:
         """Connect to a node with the help of others, or return None if it isn't a leaf."""
-        local, gossip = self._local, self.gossip
-        if local.is_untrusted or not gossip.is_leaf(node_id):
+        local = self._local
+        if local.is_untrusted or not self._address_book.is_leaf(node_id):
             return None
-        # An untrusted client has no anchors, but it streams its state from a member with a log.
-        linked = self.log_holders() if is_untrusted(node_id) else gossip.core.anchors(node_id)
+        linked: Sequence[NodeId]
+        if is_untrusted(node_id):
+            # An untrusted client has no anchors, but it streams its state from a member with a log.
+            linked = self.members.with_log()
+        else:
+            linked = self.gossip.core.anchors(node_id)
         relays = [relay_id for relay_id in linked if relay_id != local.node_id]
-        own = None if gossip.is_leaf(local.node_id) else local.address
-        return await self._load_rendezvous().dial(address, node_id, relays, own)
+        own = None if self._address_book.is_leaf(local.node_id) else local.address
+        return await self._rendezvous.dial(address, node_id, relays, own)
 
     def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
         # Send all Raft messages at urgent priority to preserve their order. They can't starve other
         # traffic, because large append requests are split.
         return self.links.send(node_id, channel, body, urgent=True)
+
+    async def drain_calls(self, until: float) -> None:
+        """Apply `CallDriver.drain` to the node's driver and to the application's event loop."""
+        if self.paths.loop is None:
+            await self.calls.drain(until)
+            return
+        in_loop = self.paths.loop.calls
+        in_loop.handlers.draining = True
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.calls.drain, until)
+            while in_loop.is_serving and self._clock.now() < until:
+                await self._clock.sleep_until(min(until, self._clock.now() + DRAIN_POLL_INTERVAL))
+            in_loop.scheduler.call_threadsafe(in_loop.cancel_handlers)
 
     def disconnect_unregistered(self) -> None:
         """Close the connections to all machines that have been revoked or removed."""
@@ -216,6 +255,9 @@ class NodeTransport:
 
     def _send_calls(self, node_id: NodeId, frames: Sequence[bytes]) -> int:
         return self.links.send_each(node_id, Channel.RPC, frames, bulk=True)
+
+    def _receive_calls(self, node_id: NodeId, boot: BootId, bodies: list[bytes]) -> None:
+        self.calls.receive(node_id, boot, bodies)
 
     def _hello(self) -> Hello:
         local = self._local
@@ -284,17 +326,17 @@ class NodeTransport:
             self._counters["admission.members_only"] += 1
             raise RemoteProtocolError(f"an untrusted client can't use the {channel.name} channel")
         if channel == Channel.GOSSIP:
-            address = self.gossip.address_of(node_id) or Address("", 0)
+            address = self._address_book.address_of(node_id) or Address("", 0)
             self.gossip.receive(body, node_id, boot, address)
         elif channel == Channel.RELAY:
-            self._load_rendezvous().receive(body, node_id)
+            self._rendezvous.receive(body, node_id)
         elif (receive := self.receivers.get(channel)) is not None:
             receive(body, node_id)
         else:
             self._counters["frames.too_early"] += 1
 
     def _on_link_diagnostic(self, diagnostic: LinkDiagnostic) -> None:
-        if self._rendezvous is not None and isinstance(diagnostic, LinkUp | LinkLost | DialFailed):
+        if isinstance(diagnostic, LinkUp | LinkLost | DialFailed):
             self._rendezvous.link_changed(diagnostic.node_id)
         match diagnostic:
             case LinkUp():
@@ -321,7 +363,9 @@ class NodeTransport:
     def _on_gossip_diagnostic(self, diagnostic: object) -> None:
         match diagnostic:
             case MemberDied():
-                self.paths.died(diagnostic.node_id)
+                self.calls.died(diagnostic.node_id)
+                for path in list(self.paths.open):
+                    path.scheduler.call_threadsafe(partial(path.calls.died, diagnostic.node_id))
             case MemberJoined() | MemberRestarted() | MemberRefuted():
                 self.links.reset_backoff(diagnostic.node_id)
                 if self._local.user_credential is not None:

@@ -7,6 +7,7 @@
 | `current_node.py` | Which node the running code belongs to. |
 | `portal/` | The way between the application's threads and the node's. |
 | `scheduler.py`, `*_scheduler.py` | The primitives on which calls run in each kind of thread. |
+| `data_paths.py`, `thread_paths.py` | Which scheduler runs a call or a store operation. |
 
-A data path (`_cluster/data_path/`) is the kernel's RPC driver on one of these schedulers.
+A data path is the kernel's RPC driver (`_cluster/calls/data_path.py`) on one of these schedulers.
 """

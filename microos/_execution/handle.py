@@ -7,7 +7,7 @@ in the caller's thread.
 
 Encoding and validation run application code, which must never block the node. A coroutine marked
 with `in_caller` therefore runs in the caller's thread, and delegates just the I/O to the node's
-thread or to a data path (`_cluster/data_path/`):
+thread or to a data path (`_execution/data_paths.py`):
 
     @in_caller
     async def get(self, key):

@@ -3,7 +3,7 @@
 Routing, retries, RPC and the store's coordinator run wherever their caller runs: in the node's trio
 loop, in an asyncio loop, or in a thread that blocks. They therefore wait, wake and set timers only
 through a `Scheduler`. This module implements it for trio, which also covers the simulator, and
-`_cluster/data_path/` implements it for asyncio and for threads.
+`asyncio_scheduler.py` and `blocking_scheduler.py` implement it for asyncio and for threads.
 """
 
 from __future__ import annotations

@@ -278,10 +278,8 @@ class DataConnections:
         self._watchdogs = watchdogs
         self._links = watchdogs.links
         self._clock = watchdogs.links.clock
-        self.server: DataConnectionUser | None = None
-        """Serves inbound connections in the node's thread. If None, they are rejected."""
-        self.loop_server: DataConnectionUser | None = None
-        """Serves the inbound connections that are opened for one of its `loop_endpoints`."""
+        self._server: DataConnectionUser | None = None
+        self._loop_server: DataConnectionUser | None = None
         self._open: dict[DataConnection, float] = {}
         """When each connection was last seen in use."""
         self._removed = trio.lowlevel.ParkingLot()
@@ -289,6 +287,14 @@ class DataConnections:
 
     def __len__(self) -> int:
         return len(self._open)
+
+    def serve_in_node(self, server: DataConnectionUser) -> None:
+        """Hand inbound connections to `server`. Until this is called, they are rejected."""
+        self._server = server
+
+    def serve_in_loop(self, server: DataConnectionUser) -> None:
+        """Prefer `server` for the connections that are opened for one of its `loop_endpoints`."""
+        self._loop_server = server
 
     def node_ids(self) -> set[NodeId]:
         return {connection.node_id for connection in self._open}
@@ -320,11 +326,11 @@ class DataConnections:
 
     async def accept(self, connection: HandshakeConnection, hello: Hello, use: UseData) -> bytes:
         """Hand an authenticated connection to its server, or return the frame that rejects it."""
-        server = self.server
+        server = self._server
         loop_endpoints: tuple[str, ...] = ()
-        if self.loop_server is not None and not self.loop_server.scheduler.is_closed:
-            loop_endpoints = tuple(self.loop_server.loop_endpoints)[:LOOP_ENDPOINTS_MAX]
-            server = self.loop_server if use.endpoint in loop_endpoints else server
+        if self._loop_server is not None and not self._loop_server.scheduler.is_closed:
+            loop_endpoints = tuple(self._loop_server.loop_endpoints)[:LOOP_ENDPOINTS_MAX]
+            server = self._loop_server if use.endpoint in loop_endpoints else server
         if server is None or not self._may_add(hello):
             self._links.counters["links.data_refused"] += 1
             return link_frame(Bye("busy"))

@@ -94,6 +94,8 @@ HTTP_TIMEOUT = 0.1
 ACCEPT_BACKOFF = 0.1
 """Seconds to wait after a failed accept."""
 
+AdmissionHandler = Callable[[HandshakeConnection], Awaitable[LinkMessage]]
+
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class LinkManager:
@@ -116,8 +118,6 @@ class LinkManager:
         on_probe: Serves a path probe (`path_probe.py`). If None, probes are closed.
         admit: Called with a peer's `Hello` and the public key in its certificate. Returns "" to
             accept the peer, or a rejection reason consisting of lowercase letters and underscores.
-        on_admission: Handles an admission request from a node that doesn't have the cluster's keys
-            yet, and returns the response. Pass None if the cluster doesn't use join tokens.
         tls_factory: Creates the TLS session for each connection. Pass None if the cluster has no
             secret.
         user_credential: Admits the processes of this node's user, if the cluster has no secret.
@@ -139,7 +139,6 @@ class LinkManager:
     on_control: Callable[[ByteStream], Awaitable[None]] | None = None
     on_probe: Callable[[HandshakeConnection], Awaitable[None]] | None = None
     admit: Callable[[Hello, bytes], str]
-    on_admission: Callable[[HandshakeConnection], Awaitable[LinkMessage]] | None = None
     tls_factory: TlsSessionFactory | None = None
     user_credential: UserCredential | None = None
     is_registered: Callable[[bytes], bool] | None = None
@@ -154,10 +153,20 @@ class LinkManager:
         self._live: dict[PeerLink, None] = {}
         self._dialing = 0
         self._leaving = False
+        self._on_admission: AdmissionHandler | None = None
         self.counters: Counter[str] = Counter()
         self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
         self.watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.latency_factor)
         self.data = DataConnections(self.watchdogs)
+
+    # Handlers for the connections that don't become links.
+
+    def serve_admissions(self, handler: AdmissionHandler) -> None:
+        """Pass admission requests to `handler`, which returns the response.
+
+        These requests come from nodes that have a join token, but not yet the cluster's keys.
+        """
+        self._on_admission = handler
 
     # Public operations.
 
@@ -413,8 +422,8 @@ class LinkManager:
                 if flags & wire.FLAG_USER and self.user_credential is not None:
                     await connection.challenge_dialer(self.user_credential, self.label)
                     flags = await connection.read_preface(self.label)
-                if flags & wire.FLAG_ADMISSION and self.on_admission is not None:
-                    response = await self.on_admission(connection)
+                if flags & wire.FLAG_ADMISSION and self._on_admission is not None:
+                    response = await self._on_admission(connection)
                     if isinstance(response, Bye):
                         self.reports.reject(source, response.reason)
                     reply = link_frame(response)

@@ -36,7 +36,7 @@ to the calling node. Only a request that arrives on that node's connection can p
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Annotated, Any, Literal, NamedTuple, NoReturn
@@ -583,20 +583,36 @@ class TokenRecipient(NamedTuple):
         return not identity.audience or self.endpoint.rpartition(".")[0] in identity.audience
 
 
-async def _unverified(token: str, recipient: TokenRecipient | None) -> Identity:
-    raise UnauthorizedError("this application cannot verify tokens", reason="unauthenticated")
+class TokenAuthority:
+    """What the `Authorizer` needs from the accounts, which belong to a higher layer.
 
+    `auth/_driver.py` registers a subclass. This class behaves as if there were no accounts.
+    """
 
-async def _unbound(token: str, timeout: float) -> str:
-    return token
+    def cached_identity(self, token: str) -> Identity | None:
+        """Look up a token that has already been verified, wherever it is meant to go."""
+        return None
 
+    async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
+        """Verify a token and return its identity."""
+        raise UnauthorizedError("this application cannot verify tokens", reason="unauthenticated")
 
-async def _already_loaded(timeout: float) -> None:
-    pass
+    async def bind(self, token: str, timeout: float) -> str:
+        """Return a copy of a token that an untrusted callee can't reuse."""
+        return token
 
+    async def load_policy(self, timeout: float) -> None:
+        """Fetch the latest policy, or raise `NoQuorumError`."""
 
-async def _not_renewed(rejected: str, deadline: float) -> str:
-    return ""
+    async def wait_for_token(self, timeout: float) -> None:
+        """Wait for the first attempt to obtain the token of this service's account."""
+
+    async def renewed(self, rejected: str, deadline: float) -> str:
+        """Wait for this service to renew a rejected token.
+
+        Return the new token, or an empty string if none is available by the deadline.
+        """
+        return ""
 
 
 class Authorizer:
@@ -605,39 +621,40 @@ class Authorizer:
     Args:
         source: The name of this process's primary service.
         observe: Called with each `AccessDenied` event.
+        may_announce: Returns whether a node's join token allows it to run a service. Pass None if
+            the cluster doesn't use join tokens.
     """
 
-    def __init__(self, source: str, observe: Callable[[AccessDenied], None]) -> None:
+    def __init__(
+        self,
+        source: str,
+        observe: Callable[[AccessDenied], None],
+        *,
+        is_known: bool = True,
+        has_account: bool = False,
+        may_announce: Callable[[NodeId, str], bool] | None = None,
+    ) -> None:
         self.source = source
         self._observe = observe
+        self._may_announce = may_announce
+        self.authority = TokenAuthority()
         self._rules: tuple[Rule, ...] = ()
         self.policy = CompiledPolicy()
         self.mode: EnforcementMode = "off"
-        self.is_known = True
+        self.is_known = is_known
         """Whether this node has loaded the policy. A new node loads it while joining."""
-        self.learn: Callable[[float], Awaitable[None]] = _already_loaded
-        """Fetches the latest policy within a timeout, or raises `NoQuorumError`."""
         self.own: Identity | None = None
         """This service's own account, if it has one. Only trusted nodes ever see its token."""
         self.call_token = ""
         """The copy of that token that calls carry, which is bound to this node."""
         self.has_enabled_enforcement = False
         """Whether this trusted process turned enforcement on, which mustn't lock it out."""
-        self.has_account = False
+        self.has_account = has_account
         """Whether an account is configured, even if there is currently no token for it."""
-        self.wait_for_token: Callable[[float], Awaitable[None]] | None = None
-        """Waits for the first attempt to obtain the account's token, within a timeout.
-
-        It is None once that attempt has ended, or if there is no account.
-        """
+        self.is_token_pending = has_account
+        """Whether the first attempt to obtain the account's token has yet to end."""
         self.token_error = ""
         """Why the last attempt to obtain the account's token failed, if it did."""
-        self.known: Callable[[str], Identity | None] = lambda token: None
-        """Looks up a token that has already been verified, wherever it is meant to go."""
-        self.verify: Callable[[str, TokenRecipient | None], Awaitable[Identity]] = _unverified
-        """Verifies a token and returns its identity."""
-        self.bind: Callable[[str, float], Coroutine[Any, Any, str]] = _unbound
-        """Returns a copy of a token that an untrusted callee can't reuse, within a timeout."""
         self.guards_data = False
         """Whether any rule covers a data operation. Features check this first as a fast path."""
         self.on_change: list[Callable[[], None]] = []
@@ -647,19 +664,16 @@ class Authorizer:
         self.admitted: dict[tuple[str, str, str, str], Identity] = {}
         """Recent calls that the current policy allows, by endpoint, sender, source and token.
 
-        An entry is valid only while `known` returns the same object for the token.
+        An entry is valid only while the authority caches the same object for the token.
         """
         self.stream_checks: dict[Callable[[], None], None] = {}
         """Reauthorize the running streaming calls. Any thread may add and remove entries."""
-        self.renewed: Callable[[str, float], Coroutine[Any, Any, str]] = _not_renewed
-        """Waits for this service to renew a rejected token.
-
-        It returns the new token, or an empty string if none is available by the deadline.
-        """
-        self.may_announce: Callable[[NodeId, str], bool] = lambda node_id, service: False
-        """Returns whether a node's join token allows it to run a service."""
         self.own_tasks: set[str] = set()
         """The names of the tasks that this process runs, whose events it may always read."""
+
+    def register_authority(self, authority: TokenAuthority) -> None:
+        """Let `authority` verify tokens and load the policy. Call this before the node starts."""
+        self.authority = authority
 
     def replace(self, rules: Iterable[Rule], mode: EnforcementMode) -> None:
         """Switch to a new set of rules and a new mode."""
@@ -767,7 +781,9 @@ class Authorizer:
     def runs(self, service: str) -> bool:
         """Return whether the current actor may act as `service`. Admin operations never do."""
         who = actor.get() or Actor(self.own, self.source)
-        if who.client and self.may_announce(NodeId(who.client), service):
+        if who.client and (
+            self._may_announce is None or self._may_announce(NodeId(who.client), service)
+        ):
             return True
         return bool(service) and service == who.source
 
@@ -841,7 +857,7 @@ class Authorizer:
         if not token:
             return None, ""
         try:
-            return await self.verify(token, recipient), ""
+            return await self.authority.verify(token, recipient), ""
         except (UnauthorizedError, ImportError) as error:
             return None, str(error)
 
@@ -868,12 +884,12 @@ class Authorizer:
             UnauthorizedError: If the call is denied.
         """
         if not self.is_known and not public:
-            await in_node(self.learn(POLICY_LOAD_TIMEOUT))
-        if self.is_known and (wait_for_token := self.wait_for_token):
+            await in_node(self.authority.load_policy(POLICY_LOAD_TIMEOUT))
+        if self.is_known and self.is_token_pending:
             # The handler would otherwise access data as an unauthenticated service.
-            await in_node(wait_for_token(POLICY_LOAD_TIMEOUT))
+            await in_node(self.authority.wait_for_token(POLICY_LOAD_TIMEOUT))
         recipient = TokenRecipient(sender, endpoint)
-        identity = self.known(token)
+        identity = self.authority.cached_identity(token)
         token_error = ""
         if token and (identity is None or not recipient.accepts(identity)):
             identity, token_error = await in_node(self.identify(token, recipient))

@@ -1,20 +1,21 @@
 """The internal driver for `auth`, which applies the replicated accounts and rules to this node.
 
-`Access` (`_security/access.py`) makes every authorization decision, but belongs to a lower layer
-and can't import this package. This driver therefore provides it with the current rules, a token
-verifier and the service account's token.
+The `Authorizer` (`_security/access.py`) makes every authorization decision, but belongs to a lower
+layer and can't import this package. This driver therefore provides it with the current rules, a
+`TokenAuthority` and the service account's token.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle
-from microos._security.access import Actor, on_behalf_of
+from microos._security.access import Actor, Identity, TokenAuthority, TokenRecipient, on_behalf_of
 from microos.auth import _tokens as tokens
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
@@ -25,6 +26,41 @@ from microos.settings import AuthSettings
 
 CONFIRM_RETRY_DELAY = 0.5
 """Seconds that an untrusted client waits after no member could confirm a token."""
+
+
+class AccountAuthority(TokenAuthority):
+    """Answers the authorizer's questions from the cluster's accounts and the external provider."""
+
+    def __init__(self, kernel: Kernel, issuer: TokenIssuer, own_token: ServiceToken) -> None:
+        self._kernel = kernel
+        self._issuer = issuer
+        self._own_token = own_token
+
+    def cached_identity(self, token: str) -> Identity | None:
+        provider = self._issuer.provider
+        if provider is not None and (identity := provider.cached_identity(token)):
+            return identity
+        return self._issuer.tokens.cached_identity(token)
+
+    async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
+        return await self._issuer.verify(token, recipient)
+
+    async def bind(self, token: str, timeout: float) -> str:
+        if self._kernel.registered is None:
+            return token  # Only a cluster with join tokens has untrusted callees.
+        return await self._issuer.bind(token, timeout)
+
+    async def load_policy(self, timeout: float) -> None:
+        await self._kernel.log.barrier(timeout=timeout)
+        self._kernel.access.is_known = True
+
+    async def wait_for_token(self, timeout: float) -> None:
+        await self._own_token.wait_tried(timeout)
+
+    async def renewed(self, rejected: str, deadline: float) -> str:
+        if not self._kernel.access.has_account:
+            return ""
+        return await self._own_token.renewed(rejected, deadline)
 
 
 class AuthDriver(Handle):
@@ -40,25 +76,16 @@ class AuthDriver(Handle):
     ) -> None:
         self._kernel = kernel
         self._settings = settings
-        self._access = access = kernel.access
+        self._access = kernel.access
         self.log = AuthLog(kernel, name)
         self.secrets = SecretChecker(kernel, self.log)
         self.issuer = TokenIssuer(kernel, settings, self.log, self.secrets, services)
         self.rejections = self.issuer.rejections
         self.own_token = ServiceToken(kernel, settings, self.log, self.issuer)
-        access.known, access.verify = self.issuer.tokens.cached_identity, self.issuer.verify
         if kernel.settings.oidc.issuer:
             self._trust_provider()
-        if kernel.registered is not None:  # Only a cluster with join tokens has untrusted callees.
-            access.bind = self.issuer.bind
-        access.learn = self._sync_policy
-        # Authorization rules can't be enforced without a cluster secret.
-        is_encrypted = kernel.keyring is not None or kernel.local.is_untrusted
-        access.is_known = not is_encrypted or kernel.local.has_state
-        access.has_account = bool(settings.client_id)
-        if settings.client_id:
-            access.renewed = self.own_token.renewed
-            access.wait_for_token = self.own_token.wait_tried
+        self._authority = AccountAuthority(kernel, self.issuer, self.own_token)
+        kernel.access.register_authority(self._authority)
         kernel.machines.register(self.log.machine, self._on_event)
         if kernel.keyring is not None:
             kernel.keyring.on_change.append(self._on_secrets_changed)
@@ -82,10 +109,8 @@ class AuthDriver(Handle):
         """Accept the external provider's tokens as well as the cluster's own."""
         from microos.auth._oidc import ExternalProvider  # Only this setting needs it.
 
-        kernel, local = self._kernel, self._access.known
-        provider = ExternalProvider(kernel, self.rejections, lambda: self._on_event(None))
-        self.issuer.provider = provider
-        self._access.known = lambda token: provider.cached_identity(token) or local(token)
+        on_keys_changed = partial(self._on_event, None)
+        self.issuer.provider = ExternalProvider(self._kernel, self.rejections, on_keys_changed)
 
     def new_secret(self) -> str:
         """Return a random 256-bit secret."""
@@ -137,13 +162,8 @@ class AuthDriver(Handle):
         has_account = bool(self._settings.client_id)
         if has_account or not self._access.is_known:
             with suppress(MicroosError):
-                await self._sync_policy(TIMEOUT)
+                await self._authority.load_policy(TIMEOUT)
         if has_account:
             await self.own_token.run()
         else:
             self.own_token.has_tried.set()
-
-    async def _sync_policy(self, timeout: float) -> None:
-        """Wait until all previously committed accounts and rules have been applied."""
-        await self._kernel.log.barrier(timeout=timeout)
-        self._access.is_known = True

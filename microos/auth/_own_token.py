@@ -92,7 +92,7 @@ class ServiceToken:
                     account=account,
                     reason=str(error),
                 )
-            self._access.wait_for_token = None
+            self._access.is_token_pending = False
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + delay):
                 await self._must_renew.wait()

@@ -613,9 +613,7 @@ class Discovery(Handle):
             f"cluster.announce/{service}",
             "the join token does not authorize this service",
         )
-        self._kernel.access_control.report_denial(
-            AccessDenied(resource, "", member.name, reason, True)
-        )
+        self._kernel.denials.report(AccessDenied(resource, "", member.name, reason, True))
         return False
 
     def _decode_services(

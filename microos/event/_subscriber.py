@@ -365,8 +365,8 @@ class GroupConsumer:
         while not self._leases.stopping.is_reached:
             try:
                 with self._leases.stopping.cancels() as scope:
-                    if wait_for_token := self._kernel.access.wait_for_token:
-                        await wait_for_token(inf)
+                    if self._kernel.access.is_token_pending:
+                        await self._kernel.access.authority.wait_for_token(inf)
                     session = await self._open_session()
                 if not scope.cancel_called:
                     await self._consume(session)

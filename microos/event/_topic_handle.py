@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from microos._base.arguments import require_count, require_seconds, require_str
-from microos._cluster.data_path.calls import DataPath
+from microos._cluster.calls.data_path import DataPath
 from microos._execution.handle import Handle, any_thread, in_caller, in_node
 from microos._telemetry.span import EVENT_ID
 from microos._values import Codec, codec_of

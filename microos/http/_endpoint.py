@@ -139,7 +139,7 @@ class HttpCaller(AdminCaller):
         scope = operation.required_scope(arguments)
         check_scope(self.token, scope)
         if not self.access.is_known:
-            await self.access.learn(self.timeout)
+            await self.access.authority.load_policy(self.timeout)
         who = await self._require(operation, scope, "http" if self.token else "console")
         # Service calls aren't written to the audit log, because their traces already record the
         # calling account.

@@ -47,7 +47,7 @@ def scrape_cluster(
     if not access.is_known:
 
         async def load_policy() -> None:
-            await access.learn(timeout)
+            await access.authority.load_policy(timeout)
 
         caller.wait_for(load_policy())
     if access.mode == "enforce":

@@ -22,9 +22,9 @@ from microos._base import limits
 from microos._base.alarm import Alarm
 from microos._base.codec import encode
 from microos._base.types import NodeId, is_untrusted
+from microos._cluster.calls.data_path import DataPath
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.combiner import UpdateCombiner
-from microos._cluster.data_path.calls import DataPath
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import QueueStatistics, names_of

@@ -31,7 +31,7 @@ from msgspec import Meta
 
 from microos._base import limits
 from microos._base.extras import missing_extra
-from microos._cluster.data_path.calls import DataPath
+from microos._cluster.calls.data_path import DataPath
 from microos._cluster.kernel import Kernel
 from microos._execution.scheduler import Waiter
 from microos.errors import (

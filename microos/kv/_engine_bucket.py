@@ -27,9 +27,9 @@ from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.exceptions import error_from_name, public_error_name
 from microos._base.types import Version
+from microos._cluster.calls.data_path import DataPath
 from microos._cluster.combiner import CONTENDED
 from microos._cluster.consensus.ask_member.relay import RelayedOperation
-from microos._cluster.data_path.calls import DataPath
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Executor, in_caller, in_node, run_inline
 from microos._security.access import RESERVED_PREFIXES, actor

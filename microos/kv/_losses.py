@@ -130,7 +130,7 @@ class DataLossReporter:
         """
         self._held_at = self._clock.now()
         kernel.machines.register(self.machine)
-        kernel.ring.has_application_data = self._has_application_data
+        kernel.ring.add_data_check(self._has_application_data)
         if not kernel.settings.client:
             kernel.ring.on_change(self._ring_changed)
             kernel.telemetry.subscribe(ReplicasLost, self._replicas_lost)

@@ -15,7 +15,7 @@ import msgspec
 
 from microos._base.alarm import TimerAlarm
 from microos._base.types import NodeId
-from microos._cluster.data_path.calls import DataPath
+from microos._cluster.calls.data_path import DataPath
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import SpanRecorder
 from microos.kv._coordinator import HISTORY_REPLACED, StoreCoordinator, stopped_error

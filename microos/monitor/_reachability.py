@@ -242,7 +242,7 @@ class ReachabilityProber:
 
     async def _probe(self, node_id: NodeId, path: PathResult) -> PathResult:
         kernel, request = self._kernel, PathProbe(padding=bytes(LARGE_FRAME))
-        is_leaf = kernel.members.gossip.is_leaf(kernel.node_id)
+        is_leaf = kernel.members.address_book.is_leaf(kernel.node_id)
         uses_udp = not (is_leaf or kernel.local.is_untrusted or is_untrusted(node_id))
         echoed: list[int] = []
         large = kernel.settings.gossip.datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG

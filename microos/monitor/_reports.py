@@ -310,7 +310,7 @@ class HealthReports:
         return encode(self._checks.results())
 
     async def _handle_denials(self, call: IncomingCall) -> bytes:
-        return encode(list(self._kernel.access_control.denials.items()))
+        return encode(list(self._kernel.denials.counts.items()))
 
     async def _handle_usage(self, call: IncomingCall) -> bytes:
         return encode(await self._resource_usage())

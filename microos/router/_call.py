@@ -157,7 +157,7 @@ class CallDispatcher:
         try:
             if call._token and acts_for_operator():
                 # The callee isn't known yet, and retries and hedges may each choose another one.
-                binding = self._access.bind(call._token, deadline - now)
+                binding = self._access.authority.bind(call._token, deadline - now)
                 call._bound_token = await self._scheduler.in_node(binding)
                 now = self._scheduler.now()
             if self.has_middleware:
@@ -262,7 +262,7 @@ class CallDispatcher:
                     raise retry_state.final_error(error)  # noqa: B904
                 if not has_new_token and self._access.is_token_rejection(call.endpoint, error):
                     token = await self._scheduler.in_node(
-                        self._access.renewed(call._token, deadline)
+                        self._access.authority.renewed(call._token, deadline)
                     )
                     if token:
                         call._token, has_new_token, now = token, True, self._scheduler.now()

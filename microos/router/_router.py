@@ -17,8 +17,8 @@ from typing import Any
 
 from microos._base import limits, shared_state
 from microos._base.types import is_in_region
+from microos._cluster.calls.data_path import DataPath
 from microos._cluster.calls.outgoing import CallerStreams
-from microos._cluster.data_path.calls import DataPath
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import advert_of
 from microos._execution.handle import Handle, run_inline

@@ -387,7 +387,7 @@ def _bind(
                 access.streams[abort] = token = identity.token
                 # The node's thread may have revoked the token since the call was admitted.
                 verify = partial(access.identify, token, TokenRecipient(incoming.caller, name))
-                if access.known(token) or (await clock.in_node(verify()))[0]:
+                if access.authority.cached_identity(token) or (await clock.in_node(verify()))[0]:
                     return await run_in_steps(call, incoming)
             finally:
                 del access.stream_checks[reauthorize]
@@ -399,7 +399,7 @@ def _bind(
         if token := incoming.token:
             # Fast path: the same caller was admitted before, and its token is still valid.
             identity = access.admitted.get((name, incoming.caller, incoming.source, token))
-            must_check = identity is None or access.known(token) is not identity
+            must_check = identity is None or access.authority.cached_identity(token) is not identity
         else:
             must_check = needs_scope or access.mode != "off" or not access.is_known
         if must_check and not incoming.is_own:

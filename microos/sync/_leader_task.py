@@ -88,8 +88,8 @@ class LeaderTasks:
             lease._must_stop = True
 
     async def _campaign(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
-        if wait_for_token := self._access.wait_for_token:
-            await wait_for_token(math.inf)
+        if self._access.is_token_pending:
+            await self._access.authority.wait_for_token(math.inf)
         restarts = 0
         while True:
             if task.wait_until_able is not None:

@@ -275,7 +275,7 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
         assert (await cluster[0].traces.read(trace_id_of(span))).spans
         assert handled == [0, 1, 2, 3]
         assert not noted(cluster, *ACCUSATIONS)
-        assert cluster[0]._kernel.members.gossip.is_leaf(client._kernel.node_id)
+        assert cluster[0]._kernel.members.address_book.is_leaf(client._kernel.node_id)
 
     def services(number: int) -> list[Service]:
         return {1: [feed.service], 4: [mailer]}.get(number, [])
@@ -289,7 +289,7 @@ def test_a_leaf_that_starts_to_serve_joins_the_ring() -> None:
         await cluster.ready()
         await start_client(cluster, 3)
         client_id, gossip = cluster[3]._kernel.node_id, cluster[0]._kernel.members.gossip
-        await cluster.wait_until(lambda: gossip.is_leaf(client_id), 1.0)
+        await cluster.wait_until(lambda: gossip.address_book.is_leaf(client_id), 1.0)
 
         cluster[3].discovery.announce("db.orders", port=5432)
 

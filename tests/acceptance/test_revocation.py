@@ -215,7 +215,7 @@ def test_an_untrusted_client_keeps_working_while_it_renews_its_token(seed: int) 
         assert not await is_valid(client, stolen)
         assert await is_valid(followed, await client.auth.token(timeout=0.0))
         # The client only offers a replacement for its own token.
-        assert await client._kernel.access.renewed("a user's token", inf) == ""
+        assert await client._kernel.access.authority.renewed("a user's token", inf) == ""
 
     run_cluster(scenario, 5, seed=seed, first=0, settings=SETTINGS)
 

@@ -76,7 +76,7 @@ def interrupt_at(step: int, error: BaseException, operation: Callable[[], object
 def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
     client: Any, name: str, kind: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._cluster.data_path.calls.DIAL_INTERVAL", 0.0)
+    monkeypatch.setattr("microos._cluster.calls.data_path.DIAL_INTERVAL", 0.0)
     counts = client.kv.bucket("counts", int)
 
     def operation() -> None:
@@ -105,7 +105,7 @@ def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
     eventually(lambda: len(data_connections(client)) <= 4, "discarded paths are disconnected")
     gc.collect()
     assert not any(each.in_flight for each in client.router.statistics().instances)
-    [pool] = handle_of(client)._kernel.paths._threads
+    pool = handle_of(client)._kernel.paths._threads
     counts.get("a")
     eventually(lambda: not any(each._claims for each in pool._pool), "no path is left claimed")
 

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Protocol
 
 from microos._base.types import Address, NodeId
+from microos._cluster.membership.address_book import AddressBook
 from microos._cluster.membership.driver import GossipDriver
 from microos._net.diagnostics import DialResult
 from microos._net.wire import Channel
@@ -66,6 +67,7 @@ class SimGossipDriver(GossipDriver):
             label=0,
             udp=SimpleNamespace(send=self._send_datagram),
             links=SimpleNamespace(send=self._send_frame, dial=self._dial_at),  # type: ignore[arg-type]
+            address_book=AddressBook(),
             on_diagnostic=lambda note: host.note("gossip", note),
             on_error=_fail,
         )

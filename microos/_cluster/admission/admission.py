@@ -128,7 +128,6 @@ class AdmissionController:
         self._awake = trio.Event()
         self.keys = keys
         self.registry = keys.registry
-        transport.links.on_admission = self.serve
 
     def on_event(self, event: object) -> None:
         """Apply a registry change: adopt any new keys and disconnect revoked members."""

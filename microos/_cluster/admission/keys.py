@@ -12,9 +12,9 @@ import msgspec
 
 from microos._base.limits import KEY_SIZE, KEYS_MAX
 from microos._base.types import NodeId, is_untrusted, registered_id
-from microos._cluster.access_control import AccessControl
 from microos._cluster.admission.credentials import MemberCredentials
 from microos._cluster.admission.registry import MemberRegistry
+from microos._cluster.denials import DenialLog
 from microos._cluster.local_node import LocalNode
 from microos._net.handshake import AdmissionResponse, Hello, RegisteredMember
 from microos._security.access import AccessDenied
@@ -137,7 +137,7 @@ class ClusterKeys(RegisteredKeys):
     """The cluster's own keys, which only members hold."""
 
     def __init__(
-        self, local: LocalNode, credentials: MemberCredentials, access_control: AccessControl
+        self, local: LocalNode, credentials: MemberCredentials, denials: DenialLog
     ) -> None:
         from microos._net.certificates import MemberKey
 
@@ -146,7 +146,7 @@ class ClusterKeys(RegisteredKeys):
         self._clock = local.runtime.clock
         self._label = label = local.settings.cluster
         self._node = local.node_id
-        self._access_control = access_control
+        self._denials = denials
         self.own_key = MemberKey(credentials.private)
         self.traffic = Keyring((credentials.cluster.traffic,), label)
         """The keyring that encrypts datagrams."""
@@ -169,7 +169,7 @@ class ClusterKeys(RegisteredKeys):
             self._runtime.counters["admission.forged"] += 1
             reason = "the announcement has an invalid signature and may be forged"
             denial = AccessDenied("cluster.announce", "", member.name, reason, True)
-            self._access_control.report_denial(denial)
+            self._denials.report(denial)
             return False
         return True
 

@@ -5,7 +5,7 @@
        └────── done ◀───────┘                                             └ otherwise: worker task
 
 There is one connection per remote process, regardless of which links carry its frames, and one for
-each data connection (`_cluster/data_path/` runs this driver outside the node's thread). Local calls
+each data connection (`data_path.py` runs this driver outside the node's thread). Local calls
 also pass through a pair of connections, so they behave like remote calls: deadlines apply, calls
 can be rejected, and bodies are copied. However, their frames never reach the network.
 
@@ -83,6 +83,7 @@ class CallDriver:
             so, it invokes the given callback once the backlog has been flushed.
         on_error: Called when an internal error causes a message to be dropped.
         name_of: Returns a node's display name.
+        request_token: On an untrusted client, returns the token to attach to an internal request.
     """
 
     def __init__(
@@ -93,12 +94,14 @@ class CallDriver:
         on_error: Callable[[str, Exception], None],
         name_of: Callable[[NodeId], str] = str,
         is_backlogged: Callable[[NodeId, Callable[[], None]], bool] = lambda node, resume: False,
+        request_token: Callable[[], str] | None = None,
     ) -> None:
         self.scheduler = scheduler
         self._send = send
         self._is_backlogged = is_backlogged
         self._on_error = on_error
         self.name_of = name_of
+        self.request_token = request_token
         self._ids = count(1)
         self._arriving = ReassemblyTotal()
         self._peers: dict[NodeId, CallPeer] = {}
@@ -110,8 +113,6 @@ class CallDriver:
         """The only handlers that untrusted clients can reach."""
         self._application_endpoints: dict[str, None] = {}
         """The only endpoints that `node.call`, `microos call` and `POST /calls` can reach."""
-        self.request_token: Callable[[], str] | None = None
-        """On an untrusted client, returns the token to attach to an internal request."""
         self._streams = CallStreams(scheduler, self.post, self._pump)
         self._attempt_streaming: Callable[..., Awaitable[ResponseFrame]] = self._streams.attempt
         nobody = CallPeer(NodeId(""), self._ids, self._arriving)

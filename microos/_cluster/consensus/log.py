@@ -16,6 +16,7 @@ import trio
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.client.group import ClientGroup
+from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.sessions.session import HISTORY_REPLACED, NodeSession
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
@@ -46,12 +47,14 @@ class ReplicatedLog:
         local: LocalNode,
         telemetry: NodeTelemetry,
         members: MemberDirectory,
+        current: CurrentGroup,
         explain: Callable[[], str],
     ) -> None:
         self._local = local
         self._clock = local.runtime.clock
         self._recorder = telemetry.recorder
         self._members = members
+        self._current = current
         self._explain = explain
         self._commits = SpanDurations(
             telemetry.metrics,
@@ -60,12 +63,22 @@ class ReplicatedLog:
         )
         self._volatile: tuple[object, object, list[str]] = None, None, []
         """The cached inputs and result of `volatile_majority`."""
-        self.group: MemberGroup | ClientGroup | None = None
-        self.joined = trio.Event()
-        """Set once `group` is ready for use. The event is replaced in each cluster epoch."""
-        self.caught_up = trio.Event()
-        """Set once this node has applied all entries committed before it joined this epoch."""
         self.is_closed = False
+
+    @property
+    def group(self) -> MemberGroup | ClientGroup | None:
+        """The current group, or None until this node has joined a cluster."""
+        return self._current.group
+
+    @property
+    def joined(self) -> trio.Event:
+        """See `CurrentGroup.joined`."""
+        return self._current.joined
+
+    @property
+    def caught_up(self) -> trio.Event:
+        """See `CurrentGroup.caught_up`."""
+        return self._current.caught_up
 
     # Commands and reads.
 
@@ -201,7 +214,7 @@ class ReplicatedLog:
         """Like `wait_joined`, but raise `UnavailableError` if this node has no log replica."""
         group = await self.wait_joined(deadline)
         if isinstance(group, ClientGroup):
-            others = ", ".join(map(self._members.gossip.name_of, self._members.with_log()))
+            others = ", ".join(map(self._members.address_book.name_of, self._members.with_log()))
             advice = (
                 f"use one of these nodes: {others}"
                 if others
@@ -242,7 +255,7 @@ class ReplicatedLog:
     @property
     def is_stale(self) -> bool:
         """Whether this node may be missing committed changes (`freshness.py`). Thread-safe."""
-        group = self.group
+        group = self._current.group
         return group is None or group.leader is None or group.freshness.is_stale
 
     def leads(self) -> bool:

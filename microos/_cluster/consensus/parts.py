@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import msgspec
 
-from microos._cluster.access_control import AccessControl
 from microos._cluster.consensus.machines import MachineRegistry
+from microos._cluster.denials import DenialLog
 from microos._cluster.gateway import ClientGateway
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
+from microos._security.access import Authorizer
 
 
 class GroupParts(msgspec.Struct, frozen=True):
@@ -18,7 +19,8 @@ class GroupParts(msgspec.Struct, frozen=True):
 
     local: LocalNode
     telemetry: NodeTelemetry
-    access_control: AccessControl
+    access: Authorizer
+    denials: DenialLog
     transport: NodeTransport
     members: MemberDirectory
     machines: MachineRegistry

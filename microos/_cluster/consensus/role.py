@@ -28,6 +28,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import Index
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.client.group import ClientGroup
+from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.disk.files import OpenLog, replay
 from microos._cluster.consensus.feed.protocol import (
     IS_REPLACED,
@@ -80,6 +81,7 @@ class RaftRole:
     def __init__(
         self,
         parts: GroupParts,
+        current: CurrentGroup,
         log: ReplicatedLog,
         ring: RingOwnership,
         finder: ClusterFinder,
@@ -93,6 +95,7 @@ class RaftRole:
         self._calls = calls = parts.transport.calls
         self._members = parts.members
         self._telemetry = parts.telemetry
+        self._current = current
         self._log = log
         self._ring = ring
         self._finder = finder
@@ -139,7 +142,7 @@ class RaftRole:
         """Route log requests and incoming Raft frames to `group`."""
         if group is not None and self._log.group is not None:
             group.freshness.confirmed_at = self._log.group.freshness.confirmed_at
-        self._log.group = group
+        self._current.group = group
         receivers = self._parts.transport.receivers
         receivers.clear()
         if group is not None:
@@ -182,7 +185,8 @@ class RaftRole:
         # Wake blocked tasks, so that they wait for the next epoch instead.
         self._log.caught_up.set()
         self._use(None)
-        self._log.joined, self._log.caught_up = trio.Event(), trio.Event()
+        self._current.joined = trio.Event()
+        self._current.caught_up = trio.Event()
         epochs.ended.set()
         await self._streamer.end()
         group.sessions.end()  # Sessions don't carry over to the next epoch.

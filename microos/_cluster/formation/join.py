@@ -131,7 +131,7 @@ class ClusterFinder:
                 on_disk(diagnostic)
                 return
             if isinstance(diagnostic, AcceptorsDiffer) and (
-                sender := self._members.gossip.address_of(diagnostic.sender)
+                sender := self._members.address_book.address_of(diagnostic.sender)
             ):
                 self._differing[sender] = diagnostic.theirs
             self._runtime.observe("bootstrap", diagnostic)
@@ -181,7 +181,10 @@ class ClusterFinder:
             self._transport.links.send(node_id, channel, body)
 
     def _receive(self, body: bytes, sender: NodeId) -> None:
-        if self.bootstrapper is not None and self._members.gossip.address_of(sender) is not None:
+        if (
+            self.bootstrapper is not None
+            and self._members.address_book.address_of(sender) is not None
+        ):
             self.bootstrapper.receive(body, sender)
 
     def _live(self) -> dict[NodeId, Address]:

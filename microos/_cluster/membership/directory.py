@@ -40,7 +40,7 @@ class MemberDirectory:
         self._notified_at = -inf
         self._is_notification_due = False
         self.gossip = gossip
-        gossip.on_change = self.changed
+        self.address_book = gossip.address_book
         self.health = HealthAnnouncer(gossip, self._clock)
         self.adverts = RingMembership(
             local.settings.ring,
@@ -54,6 +54,7 @@ class MemberDirectory:
         """When this node's shutdown began, on its own clock."""
         self.is_departing = False
         """Whether this node has passed the draining stage and must not rejoin the cluster."""
+        gossip.on_change(self.changed)
 
     def all(self) -> tuple[GossipMember, ...]:
         """Return an immutable snapshot of all known members, including this node."""

@@ -29,6 +29,7 @@ from microos._base.alarm import Alarm
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, NodeId
+from microos._cluster.membership.address_book import AddressBook
 from microos._cluster.membership.replay_guard import ReplayGuard
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
@@ -88,6 +89,7 @@ class GossipDriver:
     udp: UdpSocket | None
     """None on an untrusted client, whose core only holds its own entry and never joins."""
     links: LinkManager
+    address_book: AddressBook
     keyring: Keyring | None = None
     user_credential: UserCredential | None = None
     on_diagnostic: Callable[[object], None]
@@ -96,7 +98,7 @@ class GossipDriver:
     def __post_init__(self) -> None:
         self._clock = self.runtime.clock
         self._replay_guard = ReplayGuard(self.boot, self.runtime.entropy)
-        self.on_change: Callable[[], None] = do_nothing
+        self._on_change: list[Callable[[], None]] = []
         self.on_echo: Callable[[bytes, Address], None] = do_nothing
         self._counter = 0
         self._next_credential_read = -inf
@@ -105,7 +107,6 @@ class GossipDriver:
         self._gossiped = self.members
         self._reported: dict[NodeId, GossipMember] = {}
         """The members that this node learns about by other means than gossip (`report`)."""
-        self._by_id: dict[NodeId, GossipMember] = {}
         self._next_change = -inf
         """The earliest time for the next throttled change notification."""
         self._is_change_due = False
@@ -114,18 +115,9 @@ class GossipDriver:
         self._nursery: trio.Nursery | None = None
         self._alarm = Alarm(self.runtime.clock, lambda: self.core.deadline, self.turn)
 
-    def address_of(self, node_id: NodeId) -> Address | None:
-        member = self._by_id.get(node_id)
-        return member.address if member is not None else None
-
-    def is_leaf(self, node_id: NodeId) -> bool:
-        member = self._by_id.get(node_id)
-        return member is not None and member.is_leaf
-
-    def name_of(self, node_id: NodeId) -> str:
-        """Return a node's display name, or its ID if the name is unknown."""
-        member = self._by_id.get(node_id)
-        return member.name or node_id if member is not None else node_id
+    def on_change(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever `members` has been replaced."""
+        self._on_change.append(callback)
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         bound = len(self.members) * (1 + STATE_KINDS)
@@ -239,7 +231,7 @@ class GossipDriver:
         self.turn()
 
     def link_lost(self, node_id: NodeId, boot: BootId, clean: bool) -> None:
-        address = self.address_of(node_id) or Address("", 0)
+        address = self.address_book.address_of(node_id) or Address("", 0)
         lost = LinkClosed(node_id, boot, clean)
         self.core.receive(lost, GossipSender(boot, address, node_id), self._clock.now())
         self.turn()
@@ -311,8 +303,9 @@ class GossipDriver:
         if self._reported:
             members = tuple(sorted((*members, *self._reported.values()), key=attrgetter("node_id")))
         self.members = members
-        self._by_id = {member.node_id: member for member in members}
-        self.on_change()
+        self.address_book.replace(members)
+        for callback in self._on_change:
+            callback()
 
     def _publish_later(self) -> None:
         self._is_change_due = False

@@ -42,10 +42,7 @@ class RingOwnership:
         self._callbacks: list[Callable[[], None]] = []
         self.owner = ReplicaOwner(local.node_id, local.boot)
         """This process's identity as a replica owner."""
-        self.has_application_data: Callable[[tuple[ReplicaOwner, ...]], bool] = lambda departed: (
-            True
-        )
-        """Returns whether a current owner or one of `departed` has reported application data."""
+        self._data_checks: list[Callable[[tuple[ReplicaOwner, ...]], bool]] = []
         self.machine = OwnershipMachine(self._changed)
         self.proposer = OwnershipProposer(
             clock=local.runtime.clock,
@@ -69,6 +66,15 @@ class RingOwnership:
         """Call `callback` whenever the ring changes."""
         self._callbacks.append(callback)
 
+    def add_data_check(self, has_data: Callable[[tuple[ReplicaOwner, ...]], bool]) -> None:
+        """Let a feature say whether the departure of some owners puts application data at risk.
+
+        Args:
+            has_data: Receives the departed owners, and returns whether one of them or a current
+                owner has stored application data.
+        """
+        self._data_checks.append(has_data)
+
     def report(self, report: InSyncReport) -> None:
         """Report to the leader which replicas on this node are in sync."""
         leader = self._log.leader
@@ -86,7 +92,7 @@ class RingOwnership:
         if isinstance(event, ReplicasLost) and len(members.all()) == 1 and not members.former:
             return
         if isinstance(event, ReplicasLost | OwnersDecommissioned):
-            has_data = self.has_application_data(event.owners)
+            has_data = any(check(event.owners) for check in self._data_checks)
             event = msgspec.structs.replace(event, application_data=has_data)
         # Suppress events while replaying old Raft entries, because other nodes have already logged
         # those events.

@@ -22,7 +22,6 @@ from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
 from microos._base.types import Address, BootId, Incarnation, NodeId, SessionId, registered_id
-from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.health import STATE_HEALTH, HealthAdvert
@@ -180,20 +179,19 @@ class ClientRoster(TypedMachine[AnnounceClient, None, _RosterState]):
 class MemberTableServer:
     """Serves a trusted node's member table to untrusted clients, which need it for discovery."""
 
-    def __init__(self, clock: Clock, calls: CallDriver, members: MemberDirectory) -> None:
+    def __init__(self, clock: Clock, members: MemberDirectory) -> None:
         self._clock = clock
         self._members = members
         self._changed = trio.lowlevel.ParkingLot()
         self._table: dict[NodeId, tuple[int, GossipMember]] | None = None
         members.on_change(self._invalidate)
-        calls.untrusted_handlers[MEMBERS] = self._serve
-        calls.handlers.undrained[MEMBERS] = None
 
     def _invalidate(self) -> None:
         self._table = None
         self._changed.unpark_all()
 
-    async def _serve(self, call: IncomingCall) -> bytes:
+    async def serve(self, call: IncomingCall) -> bytes:
+        """Respond to `MEMBERS` once the table differs from the caller's, or after `POLL_WAIT`."""
         known = _decode_digests(call.body)
         changes = self._changes(known)
         with self._clock.timeout_at(self._clock.now() + POLL_WAIT):

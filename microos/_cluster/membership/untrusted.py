@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from math import inf, nextafter
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -18,7 +19,6 @@ from microos._base.codec import Decoder, encode
 from microos._base.duration import DerivedTimeouts
 from microos._base.types import Address, NodeId, registered_id
 from microos._cluster.admission.credentials import FILE, REJECTIONS
-from microos._cluster.admission.keys import RegisteredKeys
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
@@ -37,6 +37,9 @@ from microos._telemetry.log_record import log_event
 from microos.errors import LimitError, MicroosError, StorageError
 from microos.gossip.members import GossipMember
 from microos.rpc.messages import LONG_POLL
+
+if TYPE_CHECKING:
+    from microos._cluster.admission.keys import RegisteredKeys
 
 TIMEOUT = 2.0
 """Seconds to wait for a dial, an announcement, or the response to a long poll that is due."""

@@ -237,7 +237,7 @@ class ShutdownSequence:
     async def _end_work(self, deadline: float, ended: trio.Event) -> None:
         """Give application code until `deadline` to finish, then let the features clean up."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.leases.shut_down, deadline, self._transport.paths.drain)
+            nursery.start_soon(self.leases.shut_down, deadline, self._transport.drain_calls)
             for stop in self._on_stop:
                 nursery.start_soon(stop, deadline)
         for finish in self._on_drained:

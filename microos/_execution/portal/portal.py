@@ -4,7 +4,7 @@
 
 Waking the node's thread costs several times as much as running a request. To amortize this cost
 under load, the thread drains the whole inbox each time it wakes up. Calls and store operations
-normally bypass the portal (`_cluster/data_path/`).
+normally bypass the portal (`_execution/data_paths.py`).
 
 The portal doesn't limit the number of requests in flight. Every request has an application task or
 thread waiting for its result. Some requests, such as watches, block indefinitely, so a limit here

@@ -227,7 +227,7 @@ class ClientGroup:
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
         self._in_flight = 0
-        self._tokens = ViewTokens(parts.access_control.policy, parts.local.is_untrusted)
+        self._tokens = ViewTokens(parts.access, parts.local.is_untrusted)
         self.sessions = sessions or SessionManager(parts, self, self.machines)
         self.sessions.move(self, self.machines)
 
@@ -256,7 +256,7 @@ class ClientGroup:
                         member, self._next_member = self._next_member, None
                         await self._follow(member)
                 except MicroosError as error:
-                    self.problem = f"{self._parts.members.gossip.name_of(member)}: {error}"
+                    self.problem = f"{self._parts.members.address_book.name_of(member)}: {error}"
                     if isinstance(error, RemoteProtocolError):
                         self._needs_snapshot = True
                 self._chooser.report_failure(member)
@@ -696,7 +696,7 @@ class ClientGroup:
         """Return a one-sentence explanation of why a command might not commit."""
         stream = self.stream
         if stream.member and (stream.is_lagging or (self.source is None and stream.is_receiving)):
-            name = self._parts.members.gossip.name_of(stream.member)
+            name = self._parts.members.address_book.name_of(stream.member)
             return f"this node is catching up with member {name}; {SLOW_LINK}"
         if self.source is not None:
             return f"member {self.source[:8]} did not respond"

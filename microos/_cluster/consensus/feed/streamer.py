@@ -127,7 +127,7 @@ class StateStreamer:
     def __init__(self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder) -> None:
         local, calls, machines = parts.local, parts.transport.calls, parts.machines
         self._registry = machines
-        self._access = parts.access_control.policy
+        self._access = parts.access
         self._gateway = parts.gateway
         self._local = local
         self._clock = local.runtime.clock

@@ -276,18 +276,15 @@ class MemberGroup:
         members, other = self._parts.members, leader if leader != self._node else None
         raft = self.consensus.raft
         if other and (self.snapshots.received or raft.leader_commit > raft.log.last_index):
-            return (
-                f"this node is catching up with leader {members.gossip.name_of(other)}; {SLOW_LINK}"
-            )
+            name = members.address_book.name_of(other)
+            return f"this node is catching up with leader {name}; {SLOW_LINK}"
         views = members.adverts.group()
         return explain_unavailability(other, configuration, members.all(), views, members.former)
 
     def _foreign_command(self, sender: NodeId) -> None:
-        name = self._parts.members.gossip.name_of(sender)
+        name = self._parts.members.address_book.name_of(sender)
         reason = "the node submitted a command using another node's session"
-        self._parts.access_control.report_denial(
-            AccessDenied("cluster.session", "", name, reason, True)
-        )
+        self._parts.denials.report(AccessDenied("cluster.session", "", name, reason, True))
 
 
 def _restore_core(local: LocalNode, log: OpenLog, machines: CompositeMachine) -> Raft:

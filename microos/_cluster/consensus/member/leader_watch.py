@@ -8,16 +8,18 @@ timeout to expire.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.member.driver import RaftDriver
-from microos._cluster.consensus.member.group import MemberGroup
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.tasks import NodeTasks
 from microos._net.diagnostics import LinkLost
 from microos._net.links import LinkManager
 from microos.raft.configuration import voters as all_voters
+
+if TYPE_CHECKING:
+    from microos._cluster.consensus.member.driver import RaftDriver
 
 REDIAL_TIMEOUT = 0.2
 """Seconds allowed for the dial that checks whether the leader's process still exists."""
@@ -34,14 +36,14 @@ class LeaderWatch:
     _log: ReplicatedLog
 
     def link_lost(self, lost: LinkLost) -> None:
-        group = self._log.group
+        group = self._log.member_group
         if not self._local.settings.raft.evidence or self._members.is_departing:
             return
-        if isinstance(group, MemberGroup) and group.leader == lost.node_id and not lost.clean:
+        if group is not None and group.leader == lost.node_id and not lost.clean:
             self._tasks.spawn(lambda: self._redial(group.consensus, lost))
 
     async def _redial(self, consensus: RaftDriver, lost: LinkLost) -> None:
-        address = self._members.gossip.address_of(lost.node_id)
+        address = self._members.address_book.address_of(lost.node_id)
         if address is None:
             return
         result = await self._links.dial(address, lost.node_id, REDIAL_TIMEOUT)

@@ -17,15 +17,19 @@ from math import inf
 from typing import Any
 
 import msgspec
+import trio
 
 from microos._base.alarm import TimerAlarm
 from microos._base.callbacks import do_nothing
+from microos._base.task_pool import TaskPool
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, Outcome
 from microos._cluster.calls.peer import CallPeer
-from microos._cluster.data_path.streams import StreamRelay
-from microos._execution.scheduler import Scheduler
+from microos._cluster.calls.stream_relay import StreamRelay
+from microos._cluster.local_node import LocalNode
+from microos._cluster.tasks import NodeTasks
+from microos._execution.scheduler import Scheduler, TrioScheduler
 from microos._net.data_connection import DataConnection
 from microos._net.links import LinkManager
 from microos.errors import MicroosError, NoQuorumError, UncertainError
@@ -71,14 +75,17 @@ class PathCallDriver(CallDriver):
         on_error: Callable[[str, Exception], None],
     ) -> None:
         super().__init__(
-            scheduler=scheduler, send=lambda *_: 0, on_error=on_error, name_of=node.name_of
+            scheduler=scheduler,
+            send=lambda *_: 0,
+            on_error=on_error,
+            name_of=node.name_of,
+            request_token=node.request_token,
         )
         self._alarm: TimerAlarm = TimerAlarm(
             scheduler, lambda: self._next, self._wake, scheduler.catch_up_max
         )
         self._attempt_streaming = self._stream_or_relay
         self._arriving = node._arriving  # The limit applies to the whole node.
-        self.request_token = node.request_token
         self._node = node
         self._links = links
         self._spawn = spawn
@@ -243,11 +250,52 @@ class DataPath:
         """Each feature's state for this path, which the feature creates on first use."""
         self.on_close: list[Callable[[], None]] = []
 
+    @property
+    def has_outgoing_calls(self) -> bool:
+        return self.calls.has_outgoing_calls
+
+    def close_sockets(self) -> None:
+        self.calls.close_sockets()
+
     def close(self) -> None:
         """Fail all running operations, and close all connections."""
         for callback in self.on_close:
             callback()
         self.calls.close()
+
+
+class DataPathFactory:
+    """Creates the paths that `DataPaths` asks for, beside the node's own driver and links."""
+
+    def __init__(
+        self, local: LocalNode, tasks: NodeTasks, calls: CallDriver, links: LinkManager
+    ) -> None:
+        self._local = local
+        self._tasks = tasks
+        self._calls = calls
+        self._links = links
+
+    def create(self, scheduler: Scheduler, on_error: Callable[[str, Exception], None]) -> DataPath:
+        calls = PathCallDriver(scheduler, self._calls, self._links, self._tasks.spawn, on_error)
+        return DataPath(calls, on_error)
+
+    def serve_on(self, path: DataPath) -> None:
+        path.calls.open(self._local.node_id, self._local.service)
+        path.calls.handlers.pair_with(self._calls.handlers)
+        self._links.data.serve_in_loop(path.calls)
+
+    def has_spare_descriptors(self) -> bool:
+        return self._local.runtime.network.has_spare_descriptors()
+
+
+async def run_simulated_path(path: DataPath, scheduler: TrioScheduler) -> None:
+    """Run a path's timers and handlers, as the event loop of an asyncio application would."""
+    async with trio.open_nursery() as nursery:
+        path.calls.handlers.workers = TaskPool(nursery, partial(path.on_error, "calls"))
+        try:
+            await scheduler.run()
+        finally:
+            path.close()
 
 
 def _cancel(call: RelayedCall) -> None:

@@ -20,7 +20,6 @@ import trio
 from microos._base import limits, shared_state
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
-from microos._cluster.data_path.calls import DataPath
 from microos._execution.blocking_scheduler import BlockingScheduler
 from microos._execution.handle import in_node
 from microos._execution.portal.portal import CANCELLED, Portal, interruption_error
@@ -38,16 +37,30 @@ class _AbandonedError(BaseException):
     """Unwinds an operation whose handler has been cancelled, bypassing all retries."""
 
 
+class ScheduledPath(Protocol):
+    """What this package needs to know about a data path."""
+
+    scheduler: Scheduler
+
+    @property
+    def has_outgoing_calls(self) -> bool: ...
+
+    def close_sockets(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
 class PathRegistry(Protocol):
     """The part of `DataPaths` that the pool uses."""
 
-    open: dict[DataPath, None]
+    open: dict[Any, None]
     on_error: Callable[..., None]
-    can_grow: Callable[[], bool]
+
+    def can_grow(self) -> bool: ...
 
     def open_path(
         self, scheduler: Scheduler, on_error: Callable[[str, Exception], None]
-    ) -> DataPath: ...
+    ) -> ScheduledPath: ...
 
 
 class PooledPath:
@@ -203,7 +216,7 @@ class ThreadPaths:
                     self._paths.on_error("calls", error)
                     self._discard(pooled)
                     continue
-                has_work |= pooled.scheduler.has_work or pooled.path.calls.has_outgoing_calls
+                has_work |= pooled.scheduler.has_work or pooled.path.has_outgoing_calls
                 pooled.release()
         if has_work:
             self._schedule_upkeep()
@@ -215,7 +228,7 @@ class ThreadPaths:
             if pooled.is_orphaned or pooled.claim(self):
                 self._discard(pooled)
             else:  # It may never be returned.
-                pooled.path.calls.close_sockets()
+                pooled.path.close_sockets()
 
 
 def _reraise(source: str, error: Exception) -> None:
