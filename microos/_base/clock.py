@@ -47,14 +47,22 @@ def next_second(now: float) -> float:
     return math.floor(now) + 1.0
 
 
+_Spawn = Callable[[Callable[[], Awaitable[None]]], object]
+
+
 class SystemClock:
     """Reads the running trio loop's clock, which lets tests substitute trio's `MockClock`."""
 
     def __init__(self) -> None:
-        self.spawn: Callable[[Callable[[], Awaitable[None]]], object] = (
-            trio.lowlevel.spawn_system_task
-        )
-        """Spawns the task that runs `call_at` callbacks and propagates their exceptions."""
+        self._spawn: _Spawn = trio.lowlevel.spawn_system_task
+
+    def run_timers_with(self, spawn: _Spawn) -> None:
+        """Run future `call_at` callbacks in tasks that `spawn` starts.
+
+        The clock exists before any nursery does, so it begins with trio's system tasks. An
+        exception in one of those crashes the whole run as an internal error.
+        """
+        self._spawn = spawn
 
     def now(self) -> float:
         # This method is called several times per RPC, so rebind it directly to the event loop's
@@ -79,5 +87,5 @@ class SystemClock:
                 await trio.sleep_until(at)
                 fn()
 
-        self.spawn(wait)
+        self._spawn(wait)
         return scope.cancel

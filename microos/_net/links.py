@@ -114,8 +114,6 @@ class LinkManager:
             effect.
         on_error: Called with ("links", exception) after an unexpected exception. Only the affected
             connection is closed.
-        on_control: Serves a CLI connection. If None, CLI connections are rejected.
-        on_probe: Serves a path probe (`path_probe.py`). If None, probes are closed.
         admit: Called with a peer's `Hello` and the public key in its certificate. Returns "" to
             accept the peer, or a rejection reason consisting of lowercase letters and underscores.
         tls_factory: Creates the TLS session for each connection. Pass None if the cluster has no
@@ -136,8 +134,6 @@ class LinkManager:
     on_calls: Callable[[NodeId, BootId, list[bytes]], None]
     on_diagnostic: Callable[[LinkDiagnostic], None]
     on_error: Callable[[str, Exception], None]
-    on_control: Callable[[ByteStream], Awaitable[None]] | None = None
-    on_probe: Callable[[HandshakeConnection], Awaitable[None]] | None = None
     admit: Callable[[Hello, bytes], str]
     tls_factory: TlsSessionFactory | None = None
     user_credential: UserCredential | None = None
@@ -154,12 +150,14 @@ class LinkManager:
         self._dialing = 0
         self._leaving = False
         self._on_admission: AdmissionHandler | None = None
+        self._on_control: Callable[[ByteStream], Awaitable[None]] | None = None
+        self._on_probe: Callable[[HandshakeConnection], Awaitable[None]] | None = None
         self.counters: Counter[str] = Counter()
         self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
         self.watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.latency_factor)
         self.data = DataConnections(self.watchdogs)
 
-    # Handlers for the connections that don't become links.
+    # Handlers for the connections that don't become links. Without one, they are rejected.
 
     def serve_admissions(self, handler: AdmissionHandler) -> None:
         """Pass admission requests to `handler`, which returns the response.
@@ -167,6 +165,14 @@ class LinkManager:
         These requests come from nodes that have a join token, but not yet the cluster's keys.
         """
         self._on_admission = handler
+
+    def serve_control(self, handler: Callable[[ByteStream], Awaitable[None]]) -> None:
+        """Pass the command line's connections to `handler`."""
+        self._on_control = handler
+
+    def serve_probes(self, handler: Callable[[HandshakeConnection], Awaitable[None]]) -> None:
+        """Pass the connections of path probes (`path_probe.py`) to `handler`."""
+        self._on_probe = handler
 
     # Public operations.
 
@@ -454,8 +460,8 @@ class LinkManager:
         elif flags & wire.FLAG_CONTROL:
             self._handshakes.pop(connection, None)
             await self._control(connection.stream)
-        elif flags & wire.FLAG_PROBE and self.on_probe is not None:
-            await self.on_probe(connection)
+        elif flags & wire.FLAG_PROBE and self._on_probe is not None:
+            await self._on_probe(connection)
 
     def _require_authentication(self, connection: HandshakeConnection, flags: int) -> None:
         """Reject a peer that has proved nothing, except for commands on the Unix socket.
@@ -513,10 +519,10 @@ class LinkManager:
         return self._link(connection, hello, response, confirmed), b""
 
     async def _control(self, stream: ByteStream) -> None:
-        if self.on_control is None:
+        if self._on_control is None:
             self.counters["links.refused"] += 1
             return
-        await self.on_control(stream)
+        await self._on_control(stream)
         await stream.aclose()
 
     # Outbound connections.

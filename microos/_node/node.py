@@ -126,8 +126,8 @@ class Node(NodeHandle):
         threads = BlockingFrontEnd(portal, kernel.settings.rpc.threads, kernel.runtime.observe)
         adapter = make_adapter(portal, threads)
         super().__init__(portal, adapter, threads)
-        kernel.runtime.loop.ping = adapter.ping
-        kernel.shutdown.leases.overdue.callbacks.append(portal.abandon_cleanups)
+        kernel.runtime.loop.watch(adapter.ping)
+        kernel.shutdown.leases.overdue.on_reached(portal.abandon_cleanups)
         kernel.telemetry.add_queues(self._portal_queues)
 
         features = build_features(kernel, self._front_ends, services, middleware, exporters)

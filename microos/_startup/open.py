@@ -349,15 +349,14 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
         ) as node:
             features = features_of(node)
             kernel = features.kernel
-            # Avoid trio's system tasks, whose exceptions crash the whole run as internal errors.
-            clock.spawn = kernel.tasks.spawn
+            clock.run_timers_with(kernel.tasks.spawn)
             if not current.nodes:
                 names = [(service.name, service.version) for service in services]
                 identify(node.name, names[0] if names else None)
             _watch_for_blocked_loop(node)
             if sharing is not None:
                 await sharing.start(kernel)
-                kernel.shutdown.coordinator = partial(sharing.prepare_stop, kernel)
+                kernel.shutdown.on_coordinate(partial(sharing.prepare_stop, kernel))
 
             await _wait_for_cluster(features, request, is_extra_worker=is_extra_worker)
 
@@ -499,7 +498,7 @@ async def _run_member(
     runtime = system(clock, disk, observe_once, data_dir=settings.data_dir, is_shared=True)
     async with open_in_runtime(runtime, settings, stop=True, has_socket=True, role=role) as member:
         kernel = features_of(member).kernel
-        clock.spawn = kernel.tasks.spawn
+        clock.run_timers_with(kernel.tasks.spawn)
         await body(kernel)
 
 
@@ -633,7 +632,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
         node = Node(kernel, services, middleware, make_adapter, exporters)
         host = features_of(node).host
         control = ControlConnections(node, runtime.clock, kernel.access)
-        kernel.transport.links.on_control = control.serve
+        kernel.transport.links.serve_control(control.serve)
         kernel.telemetry.add_queues(control.queues)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_tasks)

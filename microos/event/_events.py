@@ -100,7 +100,7 @@ class Events(Handle):
             kernel, groups, self._store, name, self._publish_dead_letter
         )
         if self._log is not None:
-            self._log.on_expired = self._consumer_groups.expired
+            self._log.on_expired(self._consumer_groups.expired)
         self._delegated = DelegatedOperations(
             kernel,
             self._store,

@@ -11,7 +11,7 @@ from other nodes.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from functools import cache, cached_property, partial
+from functools import cache, partial
 
 import msgspec
 import trio
@@ -35,8 +35,9 @@ from microos.event._machine import (
 )
 from microos.event._publisher import EventPublisher
 from microos.event._record import StoredEvent
+from microos.event._remote import RemoteLog
 from microos.event._replication import ChunkReplication
-from microos.event._store import READ, EventPage, EventStore, ReadEventsRequest
+from microos.event._store import READ, EventPage, ReadEventsRequest
 from microos.event._topic import check_patterns, may_read, rejecting_invalid_topics, require_read
 from microos.raft.composite import MachineRestored
 
@@ -85,8 +86,9 @@ class EventLog:
         self._loaded: dict[str, EventChunk] = {}
         """An LRU cache of decoded chunks by file name, with the most recently used one last."""
         self._publisher = EventPublisher(kernel)
-        self.on_expired: Callable[[EventChunk], Awaitable[None]] = _ignore
-        """Called on the leader with each chunk that the retention policy removes."""
+        self._remote = RemoteLog(kernel, self._publisher)
+        """The store to read from while this node is an observer."""
+        self._on_expired: list[Callable[[EventChunk], Awaitable[None]]] = []
         self._expiring = trio.Lock()
         """Ensures that expired chunks are loaded one at a time, to bound memory use."""
         self._has_old_files = False
@@ -97,6 +99,10 @@ class EventLog:
         if self.machine.keeps_files:
             kernel.machines.on_snapshot(self._store.save)
             kernel.tasks.on_start(self._manage_disk_space)
+
+    def on_expired(self, callback: Callable[[EventChunk], Awaitable[None]]) -> None:
+        """Call `callback` on the leader with each chunk that the retention policy removes."""
+        self._on_expired.append(callback)
 
     def _on_event(self, event: object) -> None:
         if isinstance(event, MachineRestored):
@@ -120,7 +126,8 @@ class EventLog:
         async with self._expiring:
             chunk = await self.load(removed)
             if chunk is not None:
-                await self.on_expired(chunk)
+                for callback in self._on_expired:
+                    await callback(chunk)
 
     # Publishing.
 
@@ -133,13 +140,6 @@ class EventLog:
         return await self._publisher.set_retention(command, timeout=timeout)
 
     # Reading.
-
-    @cached_property
-    def _remote(self) -> EventStore:
-        """The remote event store to read from while this node is an observer."""
-        from microos.event._remote import RemoteLog  # Imported lazily, as few nodes need it.
-
-        return RemoteLog(self._kernel, self._publisher)
 
     async def end(self) -> int:
         """See `EventStore`."""
@@ -341,7 +341,3 @@ class EventLog:
                         await self._publisher.pause(is_short)
             except (MicroosError, OSError):
                 self._has_old_files = True  # Retry in the next round.
-
-
-async def _ignore(chunk: EventChunk) -> None:
-    """Do nothing. This is the default `EventLog.on_expired` callback."""

@@ -254,7 +254,7 @@ class ConsumerGroups:
         self.consumers.append(consumer)
         self.kernel.access.on_change.append(consumer.notify)
         self.kernel.tasks.on_serving(consumer.run)
-        self.kernel.shutdown.leases.stopping.callbacks.append(consumer.stop)
+        self.kernel.shutdown.leases.stopping.on_reached(consumer.stop)
 
 
 class LostMembership(NamedTuple):

@@ -13,7 +13,7 @@ Only members load this module.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import partial
 
 import msgspec
 import trio
@@ -27,7 +27,6 @@ from microos._security.access import on_behalf_of
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import LimitError, MicroosError, UnavailableError
-from microos.kv._bucket import Bucket
 from microos.kv._kv import Kv
 from microos.metrics._traffic import (
     BATCH_AGE_MAX,
@@ -76,16 +75,12 @@ class HistoryArchive:
     def __init__(self, kernel: Kernel, kv: Kv) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._kv = kv
+        self._bucket = kv._internal_bucket(BUCKET, bytes)
         self._next = _ArchiveWrite()
         self._is_needed = trio.Event()
         kernel.calls.serve(STORE, self._handle_store)
         kernel.gateway.serve(STORE, self._handle_store)
         kernel.tasks.on_start(self._run)
-
-    @cached_property
-    def _bucket(self) -> Bucket[bytes]:
-        return self._kv._internal_bucket(BUCKET, bytes)
 
     async def read(self, period: int, *, is_live: bool, timeout: float) -> dict[int, bytes] | None:
         """Return a period's encoded `ArchivedPoint`s by start time, or None if that fails."""

@@ -12,14 +12,13 @@ that throwaway names displace each other rather than real services. An untrusted
 and can only displace its own entries.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
 from microos._base.types import NodeId, SessionId, is_untrusted, registered_id
 from microos._cluster.kernel import Kernel
 from microos._security.access import Authorizer
@@ -220,9 +219,17 @@ class Inventory:
         self.machine = InventoryMachine()
         self.losses: dict[str, ObservedLoss] = {}
         """The outages that the log doesn't have yet, by service name."""
-        self.on_change = do_nothing
+        self._callbacks: list[Callable[[], None]] = []
         kernel.machines.register(self.machine, self._inventory_changed)
         discovery._on_change = self._instances_changed
+
+    def on_change(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the inventory or the running instances change."""
+        self._callbacks.append(callback)
+
+    def _notify(self) -> None:
+        for callback in self._callbacks:
+            callback()
 
     def _instances_changed(self, service: str, before: Sequence[Instance]) -> None:
         if is_internal(service):
@@ -237,7 +244,7 @@ class Inventory:
             loss = ObservedLoss(self._clock.now(), last.name, machine_of(before), is_crash)
             if service in self._known or len(self.losses) < limits.INVENTORY_MACHINE_SERVICES_MAX:
                 self.losses[service] = loss
-        self.on_change()
+        self._notify()
 
     def _inventory_changed(self, event: object) -> None:
         before, self._known = self._known, self.machine.services
@@ -248,7 +255,7 @@ class Inventory:
                 self.losses.pop(name, None)
             elif not entry.down_since and not self._discovery.instances(name):
                 self.losses.setdefault(name, ObservedLoss(self._clock.now()))
-        self.on_change()
+        self._notify()
 
     def to_wall(self, at: float) -> float:
         """Convert a time on the node's monotonic clock to Unix time."""

@@ -58,7 +58,7 @@ class InventoryRecorder:
     def start(self) -> None:
         """Follow the cluster's changes once the node runs."""
         kernel = self._kernel
-        self._inventory.on_change = self._notify
+        self._inventory.on_change(self._notify)
         kernel.members.on_change(self._notify)
         kernel.telemetry.subscribe(BecameLeader, self._notify)
         kernel.telemetry.subscribe(ConfigurationChanged, self._notify)

@@ -177,8 +177,8 @@ class HealthReports:
         self.symptoms_query = ClusterQuery[UsageAndSymptoms](
             kernel, SYMPTOMS, self._handle_symptoms, UsageAndSymptoms, "doctor", "microos:node:read"
         )
-        kernel.transport.links.on_probe = self._prober.serve_probe
-        kernel.members.gossip.on_echo = self._prober.receive_echo
+        kernel.transport.links.serve_probes(self._prober.serve_probe)
+        kernel.members.gossip.on_echo(self._prober.receive_echo)
         self._has_peer = False
         self._is_dial_back_started = False
         kernel.telemetry.subscribe(LinkUp, self._start_dial_back)

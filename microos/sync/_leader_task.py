@@ -75,7 +75,7 @@ class LeaderTasks:
         self._observe = kernel.runtime.observe
         self._stopping = kernel.shutdown.leases.stopping
         self._leases: dict[Lease, None] = {}
-        self._stopping.callbacks.append(self._stop)
+        self._stopping.on_reached(self._stop)
 
     def add(self, tasks: Sequence[BoundLeaderTask]) -> None:
         """Campaign for each task, as soon as the node runs application code."""

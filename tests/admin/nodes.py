@@ -497,11 +497,11 @@ async def serving(
         on_calls=lambda node, boot, bodies: None,
         on_diagnostic=lambda diagnostic: None,
         on_error=lambda source, error: errors.append(error),
-        on_control=node.server.serve,
         admit=lambda hello, key: "",
         tls_factory=tls_factory,
         user_credential=UserCredential.of_this_process() if is_real and key is None else None,
     )
+    links.serve_control(node.server.serve)
     listeners: list[StreamListener] = [listener]
     if has_socket:
         listeners.append(LocalListener(label, str(listener.address), None))

@@ -90,7 +90,7 @@ async def test_timer_exception_propagates_to_the_nursery_of_its_task(
 
     with pytest.raises(ExceptionGroup) as raised:
         async with trio.open_nursery() as nursery:
-            clock.spawn = nursery.start_soon
+            clock.run_timers_with(nursery.start_soon)
             clock.call_at(clock.now() + 1.0, lambda: [][0])
 
     assert raised.group_contains(IndexError)

@@ -62,10 +62,10 @@ class Node:
             on_calls=self._calls,
             on_diagnostic=self.diagnostics.append,
             on_error=self._on_error,
-            on_control=self._control,
             admit=lambda hello, key: self.rejection_reason,
             tls_factory=None if keyring is None else self.tls(keyring),
         )
+        self.links.serve_control(self._control)
 
     def tls(self, keyring: Keyring) -> TlsContext:
         """Return the TLS sessions of this node."""

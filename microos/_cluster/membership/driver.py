@@ -26,7 +26,6 @@ import trio
 from msgspec.structs import replace
 
 from microos._base.alarm import Alarm
-from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, NodeId
 from microos._cluster.membership.address_book import AddressBook
@@ -99,7 +98,7 @@ class GossipDriver:
         self._clock = self.runtime.clock
         self._replay_guard = ReplayGuard(self.boot, self.runtime.entropy)
         self._on_change: list[Callable[[], None]] = []
-        self.on_echo: Callable[[bytes, Address], None] = do_nothing
+        self._on_echo: list[Callable[[bytes, Address], None]] = []
         self._counter = 0
         self._next_credential_read = -inf
         self.members: tuple[GossipMember, ...] = self.core.members()
@@ -118,6 +117,10 @@ class GossipDriver:
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever `members` has been replaced."""
         self._on_change.append(callback)
+
+    def on_echo(self, callback: Callable[[bytes, Address], None]) -> None:
+        """Call `callback` with the payload and the source of each UDP probe."""
+        self._on_echo.append(callback)
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         bound = len(self.members) * (1 + STATE_KINDS)
@@ -194,7 +197,8 @@ class GossipDriver:
     def _packet(self, packet: Datagram, source: Address) -> None:
         """Handle a packet that has passed authentication."""
         if packet.payload.startswith(ECHO_PREFIX):
-            self.on_echo(packet.payload, source)
+            for callback in self._on_echo:
+                callback(packet.payload, source)
             return
         try:
             messages, skipped = decode_datagram(packet.payload)

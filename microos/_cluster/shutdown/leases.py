@@ -31,8 +31,12 @@ class ShutdownPhase:
 
     def __init__(self) -> None:
         self.is_reached = False
-        self.callbacks: list[Callable[[], None]] = []
+        self._callbacks: list[Callable[[], None]] = []
         self._scopes = CancelScopes()
+
+    def on_reached(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when this phase is reached, before any operation is cancelled."""
+        self._callbacks.append(callback)
 
     @contextmanager
     def cancels(self) -> Iterator[trio.CancelScope]:
@@ -45,7 +49,7 @@ class ShutdownPhase:
     def reach(self) -> None:
         if not self.is_reached:
             self.is_reached = True
-            for callback in self.callbacks:
+            for callback in self._callbacks:
                 callback()
             self._scopes.cancel()
 

@@ -64,6 +64,7 @@ class ShutdownSequence:
         self._members = members
         self._probe = probe
         self._vote = VoteHandover(local, members, log, probe)
+        self._on_coordinate: list[Callable[[], Awaitable[None]]] = []
         self._on_stop: list[Callable[[float], Awaitable[None]]] = []
         self._on_drained: list[Callable[[float], Awaitable[None]]] = []
         self._on_leave: list[Callable[[], Awaitable[None]]] = []
@@ -79,11 +80,13 @@ class ShutdownSequence:
         """Set once `microos leave` has its response, after which the process should exit."""
         self.error: ShutdownError | None = None
         """Set if the node abandoned a handover that could have succeeded."""
-        self.coordinator: Callable[[], Awaitable[None]] | None = None
-        """Agrees with the sibling workers, if there are any, on when this node may stop."""
         self.has_successor = False
         """Whether a sibling worker will restart this node from its files after it has stopped."""
         telemetry.subscribe(LeaveCompleted, self._on_leave_completed)
+
+    def on_coordinate(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run `task` before the shutdown, to agree with other processes on when it may begin."""
+        self._on_coordinate.append(task)
 
     def on_stop(self, task: Callable[[float], Awaitable[None]]) -> None:
         """Run `task` when a shutdown begins, to stop application code.
@@ -116,10 +119,10 @@ class ShutdownSequence:
         self._backlogs[name] = backlog
 
     async def coordinate(self) -> None:
-        """Run the `coordinator`, unless it has already run. Call this before `stop`."""
-        coordinator, self.coordinator = self.coordinator, None
-        if coordinator is not None:
-            await coordinator()
+        """Run the `on_coordinate` tasks, unless they have already run. Call this before `stop`."""
+        while self._on_coordinate:
+            task = self._on_coordinate.pop(0)
+            await task()
 
     async def stop(self) -> None:
         """Hand over the node's data and leadership, then announce its departure.

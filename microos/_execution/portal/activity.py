@@ -71,15 +71,18 @@ class LoopMonitor:
     """Checks whether the application's event loop is responsive."""
 
     def __init__(self) -> None:
-        self.ping: Callable[[Callable[[], None]], None] = lambda respond: respond()
-        """See `Adapter.ping`."""
+        self._ping: Callable[[Callable[[], None]], None] = lambda respond: respond()
         self._response: trio.Event | None = None
+
+    def watch(self, ping: Callable[[Callable[[], None]], None]) -> None:
+        """Probe the loop behind an `Adapter.ping`. Until then, every probe succeeds immediately."""
+        self._ping = ping
 
     async def probe(self) -> None:
         """Wait until the application's event loop runs a callback. Concurrent probes are merged."""
         if self._response is None:
             self._response = trio.Event()
-            self.ping(self._respond)
+            self._ping(self._respond)
         await self.wait_responsive()
 
     async def wait_responsive(self) -> None:
