@@ -63,7 +63,7 @@ def fail(reason: str) -> None:
 
 @shop.rpc
 def slow() -> None:
-    time.sleep(1.0)
+    time.sleep(3.0)
 
 
 @shop.rpc

@@ -129,19 +129,18 @@ def test_a_client_finds_a_service_and_retries_idempotent_requests_elsewhere(
             lambda: nodes[0].router.statistics().endpoints[0].success == 30, "all are counted"
         )
 
-        def has_tried_others() -> bool:
-            client.put("http://billing/pay?id=1")
-            return nodes[0].router.statistics().endpoints[0].error > 0
+        # Which instances have been tried is a matter of chance, and a suspicion soon expires.
+        def avoids_the_others() -> bool:
+            assert client.put("http://billing/pay?id=1").status_code == 200
+            best, *others = nodes[0].router.explain("billing.*")
+            return best.node == "n0" and all(each.reasons for each in others)
 
-        testing.eventually(has_tried_others, "a request has reached another instance")
+        testing.eventually(avoids_the_others, "both failing instances are avoided")
         (statistics,) = nodes[0].router.statistics().endpoints
         assert statistics.endpoint == "billing.*"
-        assert statistics.retries == statistics.error
+        assert statistics.retries == statistics.error > 0
         # Suspicion and circuit breakers keep the other instances out, so few requests reach them.
         assert statistics.retries < 10
-        best, *others = nodes[0].router.explain("billing.*")
-        assert best.node == "n0"
-        assert any(each.reasons for each in others)
 
         # A POST is sent once, and its outcome reaches the application.
         nodes[0].discovery.withdraw("billing")

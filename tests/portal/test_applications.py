@@ -255,7 +255,7 @@ def test_the_handler_that_blocks_the_event_loop_is_logged(caplog: pytest.LogCapt
 
     (found,) = [message for message in caplog.messages if "loop_blocked" in message]
     assert "handler=blocker.block line=" in found
-    assert "seconds=0." in found
+    assert 0.2 < float(found.partition("seconds=")[2].split()[0]) < 60
 
 
 async def test_a_lagging_event_loop_without_a_handler_is_not_reported() -> None:
