@@ -67,7 +67,9 @@ from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._security.access import POLICY_LOAD_TIMEOUT
 from microos._startup.directory_client import open_through_directory
+from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
+from microos._storage.system import SystemDisk, borrow_directory
 from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter, log_event
 from microos._telemetry.metric_registry import MetricFamily, process_registry
@@ -95,9 +97,6 @@ from microos.trace._traces import TraceExporter
 
 if TYPE_CHECKING:
     from microos._cluster.workers.siblings import SiblingRegistry
-    from microos._storage.disk import Disk
-    from microos._storage.system import SystemDisk
-
 CONNECT_TIMEOUT = 2.0
 """Seconds that `open` waits for the node to join its cluster."""
 
@@ -225,8 +224,6 @@ def opener(
     if chosen.client:
         must_connect = not chosen.seeds and chosen.join_token is None
         if chosen.join_token is not None and chosen.data_dir is not None:
-            from microos._storage.system import borrow_directory
-
             key_store = partial(borrow_directory, chosen.data_dir / "client")
         elif chosen.data_dir is not None and (chosen.data_dir / "client" / FILE).exists():
             raise SettingsError(
@@ -454,8 +451,6 @@ async def _enter_directory(
             settings, [service.name for service in services]
         )
     elif settings.data_dir is not None:
-        from microos._storage.system import SystemDisk
-
         disk = await SystemDisk.acquire(settings.data_dir)
 
     @stack.push_async_callback

@@ -25,7 +25,7 @@ from inspect import isasyncgenfunction, isgeneratorfunction, signature
 from math import inf
 from numbers import Real
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_origin, overload
+from typing import Any, Literal, TypeVar, get_origin, overload
 
 import msgspec
 
@@ -37,6 +37,7 @@ from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
 from microos._endpoints.remote import DECLARATION
 from microos._security.access import check_scope_name
+from microos._values.times import is_datetime_type
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
 from microos.errors import LimitError
 from microos.event._record import Event
@@ -51,9 +52,7 @@ from microos.event._topic import (
 from microos.monitor._checks import HealthCheck
 from microos.service._current import Resource
 from microos.sync._leader_task import LeaderTask
-
-if TYPE_CHECKING:
-    from microos.task._cron_schedule import CronSchedule
+from microos.task._cron_schedule import CronSchedule
 
 V = TypeVar("V")
 """The value that a lifespan hook yields."""
@@ -236,7 +235,7 @@ class Service:
             >>> node.discovery.instances("billing")[0].url
             'http://127.0.0.1:8080'
         """
-        # Imported lazily because most applications register no external services.
+        # This module loads an HTTP client, which most applications never need.
         from microos.service._external import health_check, parse_address
 
         require_str("url", url)
@@ -580,9 +579,6 @@ class Service:
             ... async def close_books(tick: datetime) -> None:
             ...     print(f"closing the books at {tick}")
         """
-        from microos._values.times import is_datetime_type
-        from microos.task._cron_schedule import CronSchedule  # Most services have no schedule.
-
         schedule = CronSchedule(self.name, expression, timezone, overlap, catch_up)
         declare_task = self.task(attempts=attempts, timeout=timeout)
 
