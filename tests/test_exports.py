@@ -310,7 +310,7 @@ RARE = {
         "microos._admin.server",
         "microos._admin.registry",
     ),
-    *("microos._execution.portal.blocked_loop", "microos.trace._export", "microos.kv._near_cache"),
+    *("microos.trace._export", "microos.kv._near_cache"),
     "microos.db._service",
 }
 """Modules that few nodes need. They are imported at their first use."""

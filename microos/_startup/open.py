@@ -66,7 +66,6 @@ from microos._node.features import Features
 from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._security.access import POLICY_LOAD_TIMEOUT
-from microos._startup.directory_client import open_through_directory
 from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
 from microos._storage.system import SystemDisk, borrow_directory
@@ -234,6 +233,9 @@ def opener(
             )
         member = member or os.environ.get("MICROOS_NODE", "")  # det: only without seeds
         if must_connect and "/" in member:
+            # This loads the command line's client, and with it every admin operation.
+            from microos._startup.directory_client import open_through_directory
+
             reopen = partial(opener, services, (), chosen, middleware, observe, client)
             return partial(open_through_directory, member, chosen.cluster, reopen)
         chosen = client_settings(chosen, member)
