@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from microos._base.arguments import require_str
-from microos._cluster.consensus.ask_member.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.operations import MemberOperation
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle, any_thread
 from microos._security.access import ADMIN, SCOPE, check_scope_name
@@ -84,7 +84,7 @@ class Accounts(Handle):
         self._is_untrusted = kernel.local.is_untrusted
         self._log = driver.log
         self._machine = driver.log.machine
-        self._authenticate = RelayedOperation(
+        self._authenticate = MemberOperation(
             kernel,
             "auth.authenticate",
             AccountCredentials,

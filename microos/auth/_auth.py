@@ -7,7 +7,7 @@
 Accounts and public keys are replicated to every node, so any node can issue and verify tokens
 locally. Only logins, revocations and changes to accounts or rules go through the Raft log. Clients
 that joined with a token hold no secrets, and relay what needs one to a member
-(`_cluster/consensus/ask_member/relay.py`).
+(`_cluster/consensus/ask_member/operations.py`).
 
 If a service is configured with a service account (`auth.client_id`), its token is renewed
 automatically, and outgoing calls carry a copy that only this node can use. Calls made on behalf of
@@ -20,7 +20,7 @@ from collections.abc import Collection
 from typing import Any
 
 from microos._base.arguments import require_seconds, require_str
-from microos._cluster.consensus.ask_member.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.operations import MemberOperation
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle, any_thread
 from microos._security.access import ADMIN, ADMIN_READ, Identity
@@ -75,7 +75,7 @@ class Auth(Handle):
         self.policy = AccessPolicy(kernel, driver, self.accounts)
         self.logins = Logins(kernel, driver, self.accounts)
         self.cluster = ClusterCredentials(kernel)
-        self._revoke = RelayedOperation(
+        self._revoke = MemberOperation(
             kernel,
             "auth.revoke",
             RevokeRequest,
@@ -84,7 +84,7 @@ class Auth(Handle):
             idempotent=True,
             writes=True,
         )
-        self._rotate = RelayedOperation(kernel, "auth.rotate", bool, bool, self._rotate_here)
+        self._rotate = MemberOperation(kernel, "auth.rotate", bool, bool, self._rotate_here)
 
     async def issue(
         self,

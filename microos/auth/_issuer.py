@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._cluster.consensus.ask_member.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.operations import MemberOperation
 from microos._cluster.diagnostics import ClusterEstablished
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity, TokenRecipient, current_client, on_behalf_of
@@ -115,13 +115,13 @@ class TokenIssuer:
         self.provider: ExternalProvider | None = None
         """Verifies the tokens of the external provider, if one is configured."""
         self._secrets = secrets
-        self._issue = RelayedOperation(
+        self._issue = MemberOperation(
             kernel, "auth.issue", IssueRequest, Token, self._authenticate_and_issue, idempotent=True
         )
-        self._confirm = RelayedOperation(
+        self._confirm = MemberOperation(
             kernel, "auth.confirm", ConfirmRequest, TokenStatus, self._status_of, idempotent=True
         )
-        self._bind = RelayedOperation(
+        self._bind = MemberOperation(
             kernel, "auth.bind", BindRequest, str, self._bind_here, idempotent=True
         )
         self._bound: dict[str, str] = {}

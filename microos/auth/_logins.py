@@ -12,7 +12,7 @@ import msgspec
 
 from microos._base.arguments import require_seconds
 from microos._base.exceptions import MultiStepChange
-from microos._cluster.consensus.ask_member.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.operations import MemberOperation
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle
 from microos.auth import _tokens as tokens
@@ -78,7 +78,7 @@ class Logins(Handle):
         self._log = driver.log
         self._machine = driver.log.machine
         self._accounts = accounts
-        self._client_scopes: RelayedOperation[ClientRequest, list[str]] = RelayedOperation(
+        self._client_scopes: MemberOperation[ClientRequest, list[str]] = MemberOperation(
             kernel,
             "auth.client",
             ClientRequest,
@@ -86,13 +86,13 @@ class Logins(Handle):
             self._client_scopes_here,
             idempotent=True,
         )
-        self._authorize = RelayedOperation(
+        self._authorize = MemberOperation(
             kernel, "auth.authorize", AuthorizeRequest, str, self._authorize_here
         )
-        self._exchange = RelayedOperation(
+        self._exchange = MemberOperation(
             kernel, "auth.exchange", ExchangeRequest, Token, self._exchange_here
         )
-        self._refresh = RelayedOperation(
+        self._refresh = MemberOperation(
             kernel, "auth.refresh", RefreshRequest, Token, self._refresh_here
         )
 

@@ -15,7 +15,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import registered_id
-from microos._cluster.consensus.ask_member.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.operations import MemberOperation
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor, on_behalf_of
 from microos.auth._log import TIMEOUT, AuthLog
@@ -37,7 +37,7 @@ class RejectionAuditor:
         self._log = log
         self._pending: dict[Kind, RecordRejection | None] = {}
         """The next record of each kind that has occurred within the last interval."""
-        self._report = RelayedOperation(kernel, "auth.report", Rejection, bool, self._reported)
+        self._report = MemberOperation(kernel, "auth.report", Rejection, bool, self._reported)
 
     def record(self, action: RejectionAction, target: str, details: str) -> None:
         """Add a record to `node.auth.audit()` soon. Call this method in the node's thread.

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
+from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
+from microos._cluster.consensus.ask_member.asker import MemberAsker, is_denial
 from microos._cluster.kernel import Kernel
-from microos.errors import MicroosError, NoMemberError, UnauthorizedError, UnavailableError
+from microos.errors import UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._machine import PublishResult, Retention, SetRetention
 from microos.event._publisher import EventPublisher
@@ -21,7 +24,7 @@ RESPONSE_TIMEOUT = 60.0
 To serve a request, the member may have to read all of its chunk files.
 """
 
-RETRY_DELAY = 0.1
+RETRY_DELAYS = Backoff(0.1, 0.1)
 """Seconds to wait before trying another member."""
 
 _decode: Decoder[EventPage] = Decoder(EventPage)
@@ -33,7 +36,6 @@ class RemoteLog:
     def __init__(self, kernel: Kernel, publisher: EventPublisher) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._random = kernel.runtime.random("events")
         self._publisher = publisher
 
     async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
@@ -68,37 +70,37 @@ class RemoteLog:
         """Send a request to a member, failing over to others.
 
         Raises:
-            MicroosError: If no member responds in time.
+            NoQuorumError: If no member responds in time.
             UnauthorizedError: If this is an untrusted client, and the member denied the request.
         """
         deadline = self._clock.now() + request.wait + RESPONSE_TIMEOUT
-        flags = LONG_POLL if request.wait else 0
-        # Prefer the member that streams its state to this node, because that member is guaranteed
-        # to store every event that this node has published or read.
-        member = self._kernel.log.followed
         while True:
-            try:
-                if self._kernel.local.is_untrusted and awaits_token(self._kernel.access):
-                    raise UnavailableError("cannot read events: this service has no token yet")
-                member = member or self._choose()
-                # A long poll can't distinguish an idle topic from a broken connection, so abort the
-                # poll if the state stream fails over to another member.
-                with self._kernel.log.until_following_another(member):
-                    reply = await self._kernel.calls.attempt(
-                        member, READ, encode(request), deadline, flags=flags
-                    )
-                    return _decode(reply.body)
-                member = self._kernel.log.followed
-            except UnauthorizedError:
-                raise
-            except MicroosError:
-                member = None
-                if self._clock.now() + RETRY_DELAY >= deadline:
-                    raise
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            # Start with the member that streams its state to this node, because that member is
+            # guaranteed to store every event that this node has published or read. A new asker does
+            # so even if that member has failed an earlier request.
+            asker = MemberAsker(self._kernel, READ, is_final=is_denial, delays=RETRY_DELAYS)
+            page = await asker.ask(partial(self._attempt, request), deadline)
+            if page is not None:
+                return page
 
-    def _choose(self) -> NodeId:
-        members = self._kernel.members.with_log()
-        if not members:
-            raise NoMemberError("cannot read events: no cluster member is reachable")
-        return self._random.choice(members)
+    async def _attempt(
+        self, request: ReadEventsRequest, member: NodeId, until: float
+    ) -> EventPage | None:
+        """Return a member's response, or None if this node has begun to follow another member."""
+        kernel = self._kernel
+        flags = LONG_POLL if request.wait else 0
+        # A long poll can't distinguish an idle topic from a broken connection, so abort the poll if
+        # the state stream fails over to another member.
+        with kernel.log.until_following_another(member):
+            await self._wait_for_token(until)
+            reply = await kernel.calls.attempt(member, READ, encode(request), until, flags=flags)
+            return _decode(reply.body)
+        return None
+
+    async def _wait_for_token(self, deadline: float) -> None:
+        """Hold a read back while a member would filter out events that this service may read."""
+        while self._kernel.local.is_untrusted and awaits_token(self._kernel.access):
+            retry_at = self._clock.now() + RETRY_DELAYS.initial
+            if retry_at >= deadline:
+                raise UnavailableError("cannot read events: this service has no token yet")
+            await self._clock.sleep_until(retry_at)

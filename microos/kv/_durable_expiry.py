@@ -18,13 +18,15 @@ from math import inf
 import trio
 
 from microos._base.clock import next_second
-from microos._cluster.consensus.ask_member.queries import RETRY_DELAY
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError
 from microos.kv._durable_machine import DurableMachine, DurableTick, DurableWritten
 from microos.kv._ttl_clock import EpochTerm, RecordWallClock, ResumeTtlClock, TtlClockEstimate
 from microos.raft.diagnostics import LeaderChanged
 from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
+
+RETRY_DELAY = 0.05
+"""Seconds before a failed command is submitted again."""
 
 TICK_INTERVAL_MAX = 5.0
 """The maximum interval between commands, in seconds, while any key has a TTL. It limits how far the

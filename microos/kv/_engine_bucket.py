@@ -29,7 +29,7 @@ from microos._base.exceptions import error_from_name, public_error_name
 from microos._base.types import Version
 from microos._cluster.calls.data_path import DataPath
 from microos._cluster.combiner import CONTENDED
-from microos._cluster.consensus.ask_member.relay import RelayedOperation
+from microos._cluster.consensus.ask_member.operations import MemberOperation
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Executor, in_caller, in_node, run_inline
 from microos._security.access import RESERVED_PREFIXES, actor
@@ -219,7 +219,7 @@ class RelayedEngine:
     def __init__(
         self, kernel: Kernel, serve: Callable[[EngineRequest, float], Awaitable[RelayedResults]]
     ) -> None:
-        operation: Any = partial(RelayedOperation, kernel, response_type=RelayedResults)
+        operation: Any = partial(MemberOperation, kernel, response_type=RelayedResults)
         self._reads = operation("kv.engine.read", EngineRead, handler=serve, idempotent=True)
         # A scan may take longer than an attempt of an idempotent operation.
         self._others = operation("kv.engine.write", EngineWrite | EngineScan, handler=serve)

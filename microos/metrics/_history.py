@@ -11,7 +11,7 @@ also sends its new outgoing calls to the archive (`_archive.py`), where they out
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
+from math import inf
 from typing import get_args
 
 import msgspec
@@ -19,8 +19,9 @@ import msgspec
 from microos._base.codec import Decoder, encode, encode_in_order
 from microos._base.platform import resident_memory
 from microos._base.version import microos_version
-from microos._cluster.calls.broadcast import ClusterQuery, preferred_members
+from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.consensus.ask_member.asker import ask_member, is_denial
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle
 from microos._telemetry.durations import FAILED, REJECTED
@@ -66,9 +67,6 @@ KINDS: tuple[CallKind, ...] = get_args(CallKind)
 
 STORE_TIMEOUT = 2.0
 """Seconds to wait for a member to archive a batch, and the limit for all attempts at shutdown."""
-
-STORE_ATTEMPTS = 3
-"""The number of members to try before waiting for the next sample."""
 
 
 class HistoryQuery(msgspec.Struct, frozen=True, array_like=True):
@@ -204,13 +202,16 @@ class History(Handle):
         """
         if period not in PERIODS:
             raise ValueError(f"period must be one of {', '.join(map(str, PERIODS))}, got {period}")
-        kernel = self._kernel
-        archive_reader = (
-            kernel.node_id if self._archive else next(iter(preferred_members(kernel)), "")
-        )
-        query = encode(HistoryQuery(period, is_live, archive_reader))
+        query = encode(HistoryQuery(period, is_live, self._archive_reader()))
         reports, missing = await self._query.ask(query, timeout)
         return TrafficHistory(self._clock.wall(), self._clock.now(), reports, missing)
+
+    def _archive_reader(self) -> str:
+        """Return the ID of the one member that adds the archive to its report, if there is any."""
+        kernel = self._kernel
+        if self._archive is not None:
+            return kernel.node_id
+        return kernel.log.followed or next(iter(kernel.members.with_log()), "")
 
     async def _run(self) -> None:
         self._cpu = cpu_time()
@@ -237,14 +238,23 @@ class History(Handle):
             return
         last = self._sent = self._batches[-1].number
         body = encode_in_order(self._batches_after(self._archived))
-        for node_id in sorted(self._kernel.members.adverts.with_log())[:STORE_ATTEMPTS]:
-            with suppress(MicroosError):
-                await self._kernel.calls.attempt(node_id, STORE, body, self._clock.now() + timeout)
-                self._archived = max(self._archived, last)
-                # Keep the last two, because a reader may have fetched the archive a moment ago.
-                while self._batches[0].number < last - 1:
-                    self._batches.popleft()
-                return
+        try:
+            await ask_member(
+                self._kernel,
+                STORE,
+                body,
+                timeout=inf,
+                attempt_timeout=timeout,
+                # All nodes prefer the same member, so that it can combine their writes.
+                prefer=sorted(self._kernel.members.adverts.with_log()),
+                is_final=is_denial,
+            )
+        except MicroosError:
+            return
+        self._archived = max(self._archived, last)
+        # Keep the last two, because a reader may have fetched the archive a moment ago.
+        while self._batches[0].number < last - 1:
+            self._batches.popleft()
 
     def _batches_after(self, number: int) -> CallerBatches:
         services = [name for name in self._discovery._own if not is_internal(name)]

@@ -24,15 +24,15 @@ from microos._cluster.calls.broadcast import (
     RELAY_MARGIN,
     ClusterQuery,
     calling_client,
-    preferred_members,
     relayed_timeout,
 )
 from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.consensus.ask_member.asker import ask_member, is_denial
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
 from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import INTERNAL
-from microos.errors import MicroosError, UnauthorizedError, UnavailableError
+from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember
 from microos.kv._kv import Kv
 from microos.metrics._ledger import BUCKET, MetricLedger
@@ -63,8 +63,8 @@ from microos.metrics._traffic import CHECKPOINT, GATHER
 CHECKPOINT_TIMEOUT = 1.5
 """Seconds for one attempt to store a checkpoint."""
 
-ATTEMPTS = 3
-"""The number of members that a client tries, or the number of times that a member tries."""
+RECORD_ATTEMPTS = 3
+"""The number of times that a member tries to store its own checkpoint."""
 
 REUSE_TIME = 0.5
 """Seconds for which Prometheus gets the same report again.
@@ -181,19 +181,27 @@ class MetricReporter:
         """Add this node's counts to the ledger, and return whether that succeeded."""
         kernel = self._kernel
         report = replace(self._report(MetricRequest("checkpoint"), {}), is_final=is_final)
-        members = (
-            preferred_members(kernel) if kernel.settings.client else [kernel.node_id] * ATTEMPTS
-        )
-        for node_id in members[:ATTEMPTS]:
-            deadline = self._clock.now() + CHECKPOINT_TIMEOUT
+        if kernel.settings.client:
+            return await self._send_checkpoint(report)
+        for _ in range(RECORD_ATTEMPTS):
             with suppress(MicroosError):
-                if kernel.settings.client:
-                    body = encode_in_order(report)
-                    await kernel.calls.attempt(node_id, CHECKPOINT, body, deadline)
-                else:
-                    await self._record(report, deadline)
+                await self._record(report, self._clock.now() + CHECKPOINT_TIMEOUT)
                 return True
         return False
+
+    async def _send_checkpoint(self, report: MetricReport) -> bool:
+        try:
+            await ask_member(
+                self._kernel,
+                CHECKPOINT,
+                encode_in_order(report),
+                timeout=inf,
+                attempt_timeout=CHECKPOINT_TIMEOUT,
+                is_final=is_denial,
+            )
+        except MicroosError:
+            return False
+        return True
 
     async def _record(self, report: MetricReport, deadline: float) -> None:
         span = self._kernel.telemetry.recorder.span(INTERNAL, "metrics")
@@ -217,18 +225,17 @@ class MetricReporter:
         """Collect the cluster's metrics. The caller must have authorized the request."""
         kernel = self._kernel
         if kernel.local.is_untrusted or (kernel.settings.client and request.is_scrape):
-            for node_id in preferred_members(kernel)[:ATTEMPTS]:
-                deadline = self._clock.now() + 2 * timeout + RELAY_MARGIN
-                body = encode_in_order(request)
-                try:
-                    reply = await kernel.calls.attempt(node_id, GATHER, body, deadline)
-                    return decode_cluster_report(reply.body)
-                except UnauthorizedError:
-                    raise
-                except MicroosError:
-                    continue
-            # Without the cluster-level metrics, a scrape would look like an all-clear.
-            raise UnavailableError("no member responded; retry when this node is ready")
+            # If no member responds, the scrape fails. Without the cluster-level metrics, it would
+            # look like an all-clear.
+            response = await ask_member(
+                kernel,
+                GATHER,
+                encode_in_order(request),
+                timeout=inf,
+                attempt_timeout=2 * timeout + RELAY_MARGIN,
+                is_final=is_denial,
+            )
+            return decode_cluster_report(response)
         from microos.metrics._gather import SCRAPED_TTL, MetricGathering
 
         gathering = MetricGathering(kernel, self._ledger, request, timeout)

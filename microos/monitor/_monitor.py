@@ -13,8 +13,9 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, encode
-from microos._cluster.calls.broadcast import ask_member
+from microos._cluster.calls.broadcast import RELAY_MARGIN
 from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.consensus.ask_member.asker import ask_member
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, health_of
 from microos._execution.handle import Handle, any_thread
@@ -213,7 +214,9 @@ class Monitor(Handle):
         if not self._kernel.local.is_untrusted:
             return await self._engine.findings(timeout, probe=probe)
         # An untrusted client holds only part of the cluster's state.
-        response = await ask_member(self._kernel, FINDINGS, encode(probe), 4 * timeout)
+        response = await ask_member(
+            self._kernel, FINDINGS, encode(probe), 4 * timeout + RELAY_MARGIN
+        )
         decode: Decoder[list[Finding]] = Decoder(list[Finding])
         return decode(response)
 

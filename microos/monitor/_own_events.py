@@ -18,7 +18,7 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._cluster.calls.broadcast import ask_member
+from microos._cluster.consensus.ask_member.asker import ask_member
 from microos._cluster.diagnostics import NodeReady
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import Health
@@ -49,7 +49,9 @@ QUEUE_TTL = 60.0
 QUEUE_MAX = 1000
 """The maximum number of queued events. When the queue is full, the oldest event is dropped."""
 
-SEND_TIMEOUT, RETRY_DELAY, STOP_TIMEOUT = 5.0, 1.0, 0.5
+SEND_TIMEOUT = 6.0
+RETRY_DELAY = 1.0
+STOP_TIMEOUT = 0.5
 
 
 class OwnEvent(msgspec.Struct, frozen=True, array_like=True):

@@ -40,7 +40,7 @@ from microos._cluster.membership.health import health_of
 from microos._telemetry.span_recorder import INTERNAL
 from microos.config._messages import DocumentChanged
 from microos.discovery._record import services_of
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import MicroosError, OverloadedError, UnavailableError
 from microos.event._events import Events
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._own_events import (
@@ -197,7 +197,10 @@ class PlatformEvents:
         now = self._clock.now()
         paid_until = max(now, self._paid_until.get(machine, now)) + count / UNTRUSTED_RATE
         if paid_until > now + QUEUE_MAX / UNTRUSTED_RATE:
-            raise UnavailableError("this machine reports too many platform events; try again later")
+            raise OverloadedError(
+                "this machine reports too many platform events; try again later",
+                reason="rate_limit",
+            )
         self._paid_until = {name: until for name, until in self._paid_until.items() if until > now}
         self._paid_until[machine] = paid_until
 

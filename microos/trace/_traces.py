@@ -23,8 +23,8 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._cluster.calls.broadcast import (
+    RELAY_MARGIN,
     ClusterQuery,
-    ask_member,
     call_all,
     calling_client,
     relayed_timeout,
@@ -32,6 +32,7 @@ from microos._cluster.calls.broadcast import (
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
+from microos._cluster.consensus.ask_member.asker import ask_member
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._execution.handle import Handle
@@ -254,7 +255,8 @@ class Traces(Handle):
         _check_id(id)
         self._spans_query.authorize()
         if self._kernel.local.is_untrusted:
-            return _decode_trace(await ask_member(self._kernel, READ, encode(id), 2 * timeout))
+            response = await ask_member(self._kernel, READ, encode(id), 2 * timeout + RELAY_MARGIN)
+            return _decode_trace(response)
         with self._recorder.span(INTERNAL, "read"):
             spans, missing = await self._collect([id], timeout)
             with on_behalf_of(None):
@@ -344,7 +346,9 @@ class Traces(Handle):
         _check_id(id)
         self._kernel.access.require_scope("trace.delete", ADMIN)
         if self._kernel.local.is_untrusted:
-            await ask_member(self._kernel, DELETE, encode(id), 2 * timeout)
+            await ask_member(
+                self._kernel, DELETE, encode(id), 2 * timeout + RELAY_MARGIN, writes=True
+            )
             return
         await call_all(self._kernel, FORGET, encode(id), None, timeout)
         with self._recorder.span(INTERNAL, "delete"), on_behalf_of(None):

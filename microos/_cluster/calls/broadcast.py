@@ -17,9 +17,10 @@ from typing import Any, Generic, TypeVar
 import trio
 
 from microos._base.codec import Decoder, encode, encode_in_order
-from microos._base.types import NodeId, is_untrusted
+from microos._base.types import is_untrusted
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.calls.outgoing import command_flags
+from microos._cluster.consensus.ask_member.asker import ask_member
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor, on_behalf_of
 from microos.errors import MicroosError, UnavailableError
@@ -81,7 +82,7 @@ class ClusterQuery(Generic[T]):
         if not self._kernel.local.is_untrusted:
             return await self.collect(body, timeout, nodes=nodes)
         request = encode((body, None if nodes is None else sorted(nodes)))
-        response = await ask_member(self._kernel, self._endpoint, request, timeout)
+        response = await ask_member(self._kernel, self._endpoint, request, timeout + RELAY_MARGIN)
         decode: Decoder[Any] = Decoder(tuple[dict[str, self._of], tuple[str, ...]])  # type: ignore[name-defined]
         responses, missing = decode(response)
         return responses, missing
@@ -125,12 +126,6 @@ class ClusterQuery(Generic[T]):
         return encode_in_order(await self.collect(self._redact(body), timeout, nodes=targets))
 
 
-def preferred_members(kernel: Kernel) -> list[NodeId]:
-    """Return the members that can serve this client, starting with the one that it follows."""
-    members = dict.fromkeys([kernel.log.followed, *kernel.members.with_log()])
-    return [NodeId(each) for each in members if each is not None]
-
-
 def calling_client(kernel: Kernel, call: IncomingCall) -> GossipMember:
     """Return the client that sent a report, or raise `UnavailableError` if it isn't known yet."""
     for member in kernel.members.all():
@@ -139,21 +134,11 @@ def calling_client(kernel: Kernel, call: IncomingCall) -> GossipMember:
     raise UnavailableError("this member doesn't know the client yet; retry shortly")
 
 
-async def ask_member(kernel: Kernel, endpoint: str, body: bytes, timeout: float) -> bytes:
-    """Have a member run a request for this client, and return the response.
-
-    Args:
-        timeout: Seconds that the member waits for other nodes (see `relayed_timeout`).
-    """
-    members = preferred_members(kernel)
-    if not members:
-        raise UnavailableError("no member is reachable; retry when this node is ready")
-    deadline = kernel.runtime.clock.now() + timeout + RELAY_MARGIN
-    return (await kernel.calls.attempt(members[0], endpoint, body, deadline)).body
-
-
 def relayed_timeout(kernel: Kernel, call: IncomingCall) -> float:
-    """Return the seconds for which a request from `ask_member` may wait for other nodes."""
+    """Return the seconds for which a client's request may wait for other nodes.
+
+    The client has added `RELAY_MARGIN` to its timeout, which leaves time for the response.
+    """
     left = call.deadline - kernel.runtime.clock.now()
     return max(left - RELAY_MARGIN, left / 4)
 

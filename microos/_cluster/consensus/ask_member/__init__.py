@@ -1,1 +1,6 @@
-"""Requests that any member can serve, and the choice of a member that works."""
+"""Requests that any member can serve.
+
+`asker.py` chooses the member and fails over. A feature declares a `MemberQuery` (`queries.py`) if
+the member must respond from current state, or a `MemberOperation` (`operations.py`) if an untrusted
+client needs a member's secrets. Telemetry, which must not wait for the cluster, calls `ask_member`.
+"""

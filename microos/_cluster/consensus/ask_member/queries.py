@@ -25,12 +25,10 @@ from microos._base.codec import Decoder, encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.ask_member.failover import MemberChooser
+from microos._cluster.consensus.ask_member.asker import MemberAsker
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor, on_behalf_of
 from microos.errors import (
-    MicroosError,
-    NoQuorumError,
     RejectedError,
     UnauthorizedError,
     UnavailableError,
@@ -46,12 +44,6 @@ MEMBER_TIMEOUTS = Backoff(1.0, inf)
 The timeout doubles each time it expires, so that a large response can still be transferred over a
 slow link.
 """
-
-RETRY_DELAY = 0.05
-"""Seconds between a failure and the next attempt."""
-
-FAILED_MEMBER_BACKOFF = 10.0
-"""Seconds for which a member is deprioritized after a failed query."""
 
 
 class MemberQuery(Generic[Q, R]):
@@ -89,9 +81,13 @@ class MemberQuery(Generic[Q, R]):
         final: type[RejectedError] = UnauthorizedError,
     ) -> None:
         self._kernel = kernel
-        self._clock = kernel.runtime.clock
-        self._chooser = MemberChooser(
-            self._clock, kernel.runtime.random("queries"), FAILED_MEMBER_BACKOFF
+        self._asker = MemberAsker(
+            kernel,
+            endpoint,
+            is_final=lambda error: isinstance(error, final),
+            timeouts=MEMBER_TIMEOUTS,
+            wait=wait,
+            waits_for_join=True,
         )
         self._endpoint = endpoint
         self._decode_request = decode_request
@@ -100,7 +96,6 @@ class MemberQuery(Generic[Q, R]):
         self._prepare = prepare
         self._wait = wait
         self._keeps_actor = keeps_actor
-        self._final = final
         self._serving = CancelScopes()
         if not kernel.settings.client:
             kernel.calls.serve(endpoint, self._serve)
@@ -119,38 +114,16 @@ class MemberQuery(Generic[Q, R]):
             NoQuorumError: If no member could confirm its state in time, or this node has stopped.
             UnauthorizedError: If this is an untrusted client, and the member denied the request.
         """
-        kernel, timeouts = self._kernel, 0
-        while True:
-            await kernel.log.wait_joined(deadline)
-            member = self._choose(prefer)
-            until = min(deadline, self._clock.now() + self._wait + MEMBER_TIMEOUTS.delay(timeouts))
-            try:
-                if member == kernel.node_id:
-                    return await self._confirm_and_respond(request, until)
-                flags = LONG_POLL if self._wait else 0
-                body = encode(request)
-                reply = await kernel.calls.attempt(member, self._endpoint, body, until, flags=flags)
-                return self._decode_response(reply.body)
-            except self._final:
-                raise
-            except MicroosError as error:
-                self._chooser.report_failure(member)
-                now = self._clock.now()
-                if now + RETRY_DELAY >= deadline:
-                    reason = kernel.readiness.reason() or error
-                    raise NoQuorumError(
-                        f"timed out waiting for a member to confirm the read: {reason}"
-                    ) from error
-                if now >= until:
-                    timeouts += 1
-            await self._clock.sleep_until(now + RETRY_DELAY)
+        preferred = () if prefer is None else (prefer,)
+        return await self._asker.ask(partial(self._attempt, request), deadline, prefer=preferred)
 
-    def _choose(self, prefer: NodeId | None) -> NodeId:
-        kernel, own = self._kernel, [self._kernel.node_id] if self._kernel.log.is_local else []
-        for choice in (prefer, *own, kernel.log.followed):
-            if choice is not None and not self._chooser.is_avoided(choice):
-                return choice
-        return self._chooser.choose(kernel.members.with_log() + own) or kernel.node_id
+    async def _attempt(self, request: Q, member: NodeId, until: float) -> R:
+        if member == self._kernel.node_id:
+            return await self._confirm_and_respond(request, until)
+        flags = LONG_POLL if self._wait else 0
+        body = encode(request)
+        reply = await self._kernel.calls.attempt(member, self._endpoint, body, until, flags=flags)
+        return self._decode_response(reply.body)
 
     async def _serve(self, call: IncomingCall) -> bytes:
         request = self._decode_request(call.body)

@@ -11,15 +11,16 @@ and verify tokens while the cluster has no quorum.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Generic, TypeVar
 
 from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
-from microos._base.exceptions import MultiStepChange
+from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.ask_member.failover import MemberChooser
+from microos._cluster.consensus.ask_member.asker import MemberAsker
 from microos._cluster.kernel import Kernel
-from microos.errors import NoQuorumError, RejectedError, UnavailableError, UncertainError
+from microos.errors import RejectedError
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -29,14 +30,11 @@ ATTEMPT_TIMEOUT = 2.0
 
 RETRY_DELAYS = Backoff(0.05, 1.0)
 
-FAILED_MEMBER_BACKOFF = 10.0
-"""Seconds for which a member is avoided after a failure."""
-
 TIMEOUT_MAX = 60.0
 """The maximum number of seconds that a member spends on a client's request."""
 
 
-class RelayedOperation(Generic[Q, R]):
+class MemberOperation(Generic[Q, R]):
     """An operation that an untrusted client sends to a member, and other nodes run themselves.
 
     Args:
@@ -63,10 +61,14 @@ class RelayedOperation(Generic[Q, R]):
         self._decode_request: Decoder[Q] = Decoder(request_type)
         self._decode_response: Decoder[R] = Decoder(response_type)
         self._handler = handler
-        self._is_idempotent = idempotent
-        self._writes = writes
-        self._chooser = MemberChooser(
-            self._clock, kernel.runtime.random(self._endpoint), FAILED_MEMBER_BACKOFF
+        self._asker = MemberAsker(
+            kernel,
+            self._endpoint,
+            idempotent=idempotent,
+            writes=writes,
+            timeouts=Backoff(ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT),
+            delays=RETRY_DELAYS,
+            waits_for_join=True,
         )
         if not kernel.settings.client:
             kernel.gateway.serve(self._endpoint, self._serve)
@@ -75,41 +77,11 @@ class RelayedOperation(Generic[Q, R]):
         """Return the handler's result or raise its error, wherever it runs."""
         if not self._kernel.local.is_untrusted:
             return await self._handler(request, timeout)
-        with MultiStepChange() as change:
-            return await self._relay(request, timeout, change)
+        return await self._asker.ask(partial(self._attempt, request), self._clock.now() + timeout)
 
-    async def _relay(self, request: Q, timeout: float, change: MultiStepChange) -> R:
-        kernel = self._kernel
-        deadline, failures = self._clock.now() + timeout, 0
-        while True:
-            await kernel.log.wait_joined(deadline)
-            member = kernel.log.followed
-            if member is None or self._chooser.is_avoided(member):
-                member = self._chooser.choose(kernel.members.with_log())
-            until = self._clock.now() + ATTEMPT_TIMEOUT if self._is_idempotent else deadline
-            try:
-                if member is None:
-                    raise NoQuorumError(f"no member is reachable: {kernel.readiness.reason()}")
-                response = await kernel.calls.attempt(
-                    member, self._endpoint, encode(request), min(until, deadline)
-                )
-                return self._decode_response(response.body)
-            except (UnavailableError, UncertainError) as error:
-                is_uncertain = isinstance(error, UncertainError)
-                if error.reason == "rate_limit" or (is_uncertain and not self._is_idempotent):
-                    raise
-                if is_uncertain and self._writes:
-                    change.progress = f"a member may have carried out {self._endpoint}"
-                if member is not None:
-                    self._chooser.report_failure(member)
-                retry_at = self._clock.now() + RETRY_DELAYS.delay(failures)
-                if retry_at >= deadline:
-                    raise NoQuorumError(
-                        f"this client needs a member for {self._endpoint}, but none could serve "
-                        f"it in time: {error}"
-                    ) from error
-            failures += 1
-            await self._clock.sleep_until(retry_at)
+    async def _attempt(self, request: Q, member: NodeId, until: float) -> R:
+        reply = await self._kernel.calls.attempt(member, self._endpoint, encode(request), until)
+        return self._decode_response(reply.body)
 
     async def _serve(self, call: IncomingCall) -> bytes:
         timeout = min(max(0.0, call.deadline - self._clock.now()), TIMEOUT_MAX)
