@@ -13,8 +13,9 @@ from microos._execution.iterator import ClosableIterator, Release
 from microos._security.access import actor
 from microos._telemetry.log_record import log_event
 from microos._values import Codec
-from microos.errors import RejectedError, UnavailableError, UncertainError
+from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
+from microos.event._follower import next_page
 from microos.event._record import (
     Event,
     StoredEvent,
@@ -22,7 +23,6 @@ from microos.event._record import (
     decode_record,
 )
 from microos.event._store import (
-    READ_WAIT,
     BrokerSubscription,
     EventBroker,
     EventPage,
@@ -35,9 +35,6 @@ from microos.event._topic import (
 )
 
 T = TypeVar("T")
-
-RETRY_DELAY = 1.0
-"""Seconds before a subscription retries a failed read."""
 
 
 class StoreReads:
@@ -106,17 +103,12 @@ class StoreReads:
                 # The new history reuses positions, so its events would otherwise be skipped.
                 history = self.history
                 after = min(after, machines.forked_at - 1)
-            until, page = self._clock.now() + READ_WAIT, None
-            try:
-                with (
-                    self._kernel.access_control.until_rules_change(),
-                    machines.until_history_replaced(),
-                ):
-                    page = await self.store.read(after, event_filter, until=until)
-            except (UnavailableError, UncertainError):
-                # Keep retrying, so that the subscription survives an outage of the cluster.
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-                continue
+            page = None
+            with (
+                self._kernel.access_control.until_rules_change(),
+                machines.until_history_replaced(),
+            ):
+                page = await next_page(self.store, self._clock, after, event_filter)
             if page is None:  # The authorization policy or the history has changed.
                 continue
             self.report_missing(page, event_filter)

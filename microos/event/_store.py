@@ -11,12 +11,11 @@ set, it also has an `EventBroker` (`_kafka/`), which takes over the application'
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 import msgspec
 
-from microos._base import limits
 from microos._execution.scheduler import Scheduler
 from microos.event._chunk import EventFilter
 from microos.event._machine import PublishResult, Retention, SetRetention
@@ -24,8 +23,6 @@ from microos.event._record import EventRecord, StoredEvent
 
 if TYPE_CHECKING:
     from microos.event._group_machine import ConsumerGroup
-
-T = TypeVar("T")
 
 READ = "microos.event.read"
 """The RPC endpoint that accepts a `ReadEventsRequest` and returns an `EventPage`."""
@@ -144,19 +141,3 @@ class EventBroker(Protocol):
 
     async def delete_group(self, name: str) -> None:
         """Delete a group's offsets, or raise `ConflictError` if it still has consumers."""
-
-
-def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -> Iterator[list[T]]:
-    """Split `items` into batches whose records fit into one `EventStore.publish` call."""
-    part: list[T] = []
-    count = size = 0
-    for item in items:
-        records = records_of(item)
-        added = sum(map(len, records))
-        count, size = count + len(records), size + added
-        if part and (count > limits.EVENT_BATCH_SIZE or size > limits.EVENT_BATCH_BYTES):
-            yield part
-            part, count, size = [], len(records), added
-        part.append(item)
-    if part:
-        yield part

@@ -55,6 +55,7 @@ from microos.errors import (
 )
 from microos.event._chunk import EventChunk, EventFilter
 from microos.event._consumer import ConsumerCore, DeadLetter, EventDelivery
+from microos.event._follower import next_page
 from microos.event._group_machine import (
     Command,
     CommitOffsets,
@@ -78,7 +79,7 @@ from microos.event._record import (
     has_json,
     packed_value,
 )
-from microos.event._store import READ_WAIT, EventStore
+from microos.event._store import EventStore
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
@@ -471,12 +472,9 @@ class GroupConsumer:
         backlog = 0
         while after < end:
             try:
-                page = await self._store.read(after, self._filter, until=self._clock.now())
+                page = await next_page(self._store, self._clock, after, self._filter, wait=0.0)
             except UnauthorizedError:
                 break
-            except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-                continue
             backlog += sum(stored.position <= end for stored in page.events)
             if page.position <= after:
                 break
@@ -591,12 +589,10 @@ class GroupConsumer:
             event_filter = msgspec.structs.replace(self._filter, partitions=partitions)
             page, self._reads_from = None, self._kernel.log.followed
             with trio.CancelScope() as self._reading:
-                until = self._clock.now() + READ_WAIT
                 try:
-                    page = await self._store.read(after, event_filter, until=until)
-                except MicroosError as error:
-                    if isinstance(error, UnauthorizedError):
-                        self._leave_denied()
+                    page = await next_page(self._store, self._clock, after, event_filter)
+                except UnauthorizedError:
+                    self._leave_denied()
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if page is None:
                 continue

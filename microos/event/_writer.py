@@ -12,6 +12,7 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.codec import DECODE_ERRORS, encode
+from microos._cluster.consensus.batches import in_batches
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import context_for_node
 from microos._execution.scheduler import Scheduler
@@ -29,7 +30,6 @@ from microos.event._record import (
 from microos.event._store import (
     EventBroker,
     EventStore,
-    in_batches,
 )
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,

@@ -318,7 +318,11 @@ class DurableStore:
                 del self._watched_buckets[bucket]
 
     async def _poll(self) -> None:
-        """Wake the watchers of changed keys, until no watchers remain."""
+        """Wake the watchers of changed keys, until no watchers remain.
+
+        Unlike a reader of the event log, this task receives only hints. A member remembers a few
+        recent changes, and after a gap all watchers simply read their keys again.
+        """
         revision = 0
         try:
             while self._watchers:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from microos._base.codec import encode
+from microos._cluster.consensus.batches import in_batches
 from microos._cluster.kernel import Kernel
 from microos._values.times import Duration, Instant
 from microos.errors import (
@@ -14,7 +15,6 @@ from microos.errors import (
     UncertainError,
 )
 from microos.event._record import EventRecord
-from microos.event._store import in_batches
 from microos.task._machine import DelayEvent
 from microos.task._store import TaskStore
 from microos.task._submission import due_time, new_id, quota_error

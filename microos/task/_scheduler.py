@@ -22,13 +22,13 @@ from math import inf
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.codec import encode
+from microos._cluster.consensus.batches import in_batches
 from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, OverloadedError, RejectedError
 from microos.event._events import Events
 from microos.event._group_machine import GroupChanged
 from microos.event._record import EventRecord, decode_record, key_hash
-from microos.event._store import in_batches
 from microos.event._topic import TASK_PREFIX
 from microos.raft.diagnostics import BecameLeader
 from microos.task._machine import AdvanceTasks, TaskMachine

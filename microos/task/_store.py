@@ -5,8 +5,6 @@ lookup    ─▶ query, on this node or on a member, which can wait for the task
 """
 
 from collections.abc import Sequence
-from contextvars import Context
-from copy import copy
 from dataclasses import replace
 from typing import Annotated
 
@@ -14,15 +12,12 @@ import msgspec
 import trio
 
 from microos._base.codec import Decoder, encode
-from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.consensus.ask_member.queries import MemberQuery
+from microos._cluster.consensus.batches import BatchWriter
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
-from microos._security.access import actor
-from microos.errors import MicroosError, RejectedError
 from microos.event._group_machine import GroupMachine
-from microos.event._store import in_batches
 from microos.event._topic import TASK_PREFIX
 from microos.task._machine import TaskBatch, TaskMachine, TaskOperation, TasksChanged, Verdict
 from microos.task._record import FINISHED, TaskId, TaskRecord, TaskStatus
@@ -43,48 +38,6 @@ class FoundTask(msgspec.Struct, frozen=True, array_like=True):
     """The encoded result or error of a finished task."""
 
 
-class _PendingOperations(msgspec.Struct, eq=False):
-    """The operations and the outcome of one call to `TaskStore.submit`."""
-
-    operations: Sequence[TaskOperation]
-    encoded: Sequence[bytes]
-    result: Sequence[Verdict] | MicroosError = ()
-
-
-class _BatchWriter(msgspec.Struct, frozen=True):
-    """The `UpdateTarget` that commits operations in one session."""
-
-    kernel: Kernel
-    session: NodeSession | None
-
-    async def read(self, deadline: float) -> list[_PendingOperations]:
-        return []
-
-    async def release(self) -> None: ...
-
-    async def write(
-        self, before: list[_PendingOperations], after: list[_PendingOperations], deadline: float
-    ) -> None:
-        for part in in_batches(after, lambda request: request.encoded):
-            batch = TaskBatch(tuple(each for request in part for each in request.operations))
-            timeout = deadline - self.kernel.runtime.clock.now()
-            try:
-                result = await self.kernel.log.execute(
-                    TaskMachine, batch, timeout=timeout, session=self.session
-                )
-            except MicroosError as error:
-                for request in part:
-                    if isinstance(error, RejectedError) and len(part) > 1:
-                        # Retry individually, so that one denied request doesn't fail the others.
-                        await self.write([], [request], deadline)
-                    else:
-                        request.result = copy(error)
-            else:
-                verdicts = iter(result.verdicts)
-                for request in part:
-                    request.result = [next(verdicts) for _ in request.operations]
-
-
 class TaskStore:
     """Provides a node with access to the task state machine, and serves other nodes' lookups."""
 
@@ -97,13 +50,7 @@ class TaskStore:
         self._clock = kernel.runtime.clock
         self._groups = groups
         self._waiters: dict[str, dict[trio.Event, None]] = {}
-        self._batches: UpdateCombiner[list[_PendingOperations]] = UpdateCombiner(
-            "task.operations",
-            self._clock,
-            kernel.runtime.random("task.operations"),
-            # A batch serves many callers, so it must not inherit the first one's trace.
-            lambda task: Context().run(kernel.tasks.spawn, task),
-        )
+        self._batches = BatchWriter(kernel, "task.operations", self._commit)
         self._lookups, self._polls = (
             MemberQuery(
                 kernel,
@@ -117,7 +64,6 @@ class TaskStore:
             )
             for endpoint, wait in (("microos.task.status", 0.0), ("microos.task.result", POLL_WAIT))
         )
-        kernel.telemetry.add_queues(self._batches.queues)
         if not kernel.settings.client:
             kernel.machines.register(self.machine, self._on_event, members_only=True)
             kernel.shutdown.add_handover("tasks", self._tasks_at_risk)
@@ -129,20 +75,16 @@ class TaskStore:
         session: NodeSession | None = None,
     ) -> Sequence[Verdict]:
         """Commit operations that fit into one log entry. Raises as `kernel.log.execute` does."""
-        request = _PendingOperations(operations, [encode(each) for each in operations])
-        writer = _BatchWriter(self.kernel, session)
+        encoded = [encode(each) for each in operations]
+        return await self._batches.submit(operations, encoded, timeout, session)
 
-        def add(requests: list[_PendingOperations]) -> list[_PendingOperations]:
-            requests.append(request)
-            return requests
-
-        if actor.get() is None:
-            await self._batches.update(session and session.id, writer, add, timeout)
-        else:  # A command carries only one actor's token.
-            await writer.write([], [request], self._clock.now() + timeout)
-        if isinstance(request.result, MicroosError):
-            raise request.result
-        return request.result
+    async def _commit(
+        self, requests: list[Sequence[TaskOperation]], timeout: float, session: NodeSession | None
+    ) -> list[list[Verdict]]:
+        batch = TaskBatch(tuple(each for operations in requests for each in operations))
+        result = await self.kernel.log.execute(TaskMachine, batch, timeout=timeout, session=session)
+        verdicts = iter(result.verdicts)
+        return [[next(verdicts) for _ in operations] for operations in requests]
 
     async def find(self, lookup: TaskLookup, deadline: float) -> FoundTask | None:
         """Return a task's current state, or None if there is no such task.

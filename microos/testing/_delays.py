@@ -7,10 +7,10 @@ from math import inf
 from typing import Any, overload
 
 from microos import aio, blocking
+from microos._cluster.consensus.batches import in_batches
 from microos._execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.event._store import in_batches
 from microos.task._machine import AdvanceTasks, TaskMachine
 from microos.testing._daemons import TIMEOUT
 from microos.testing._loopback import run_in
