@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from dis import get_instructions
 from importlib import import_module
 from types import CodeType
 from typing import Any
@@ -61,8 +62,6 @@ INTEGRATIONS = tuple(
 def _imports(code: CodeType) -> dict[str, tuple[str, str]]:
     """Return the module and original name of everything that `code` imports with `from`."""
     # Read bytecode rather than source, which frozen applications don't ship.
-    from dis import get_instructions
-
     found, module, original = {}, "", ""
     for instruction in get_instructions(code):
         if instruction.opname == "IMPORT_NAME":
@@ -79,7 +78,7 @@ def _unavailable(name: str, error: ImportError) -> object:
 
     Raising immediately would break `import *` and `help()` for the rest of the package.
     """
-    from microos._base.extras import extra_of, missing_extra
+    from microos._base.extras import extra_of, missing_extra  # Keeps `import microos` fast.
 
     extra = extra_of(error)
     if extra is None:

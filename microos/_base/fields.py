@@ -14,7 +14,7 @@ sync. The settings themselves are defined in `microos/settings/`.
 import ast
 import inspect
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
@@ -183,6 +183,18 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
         ) from None
 
 
+def closest_name(name: str, names: Iterable[str], *, cutoff: float = 0.6) -> str:
+    """Return the name that `name` may be a misspelling of, or an empty string.
+
+    Args:
+        cutoff: The minimum similarity, from 0 to 1.
+    """
+    from difflib import get_close_matches  # Keeps the command line fast.
+
+    matches = get_close_matches(name, list(names), 1, cutoff)
+    return matches[0] if matches else ""
+
+
 def unknown_field_error(
     name: str, given: SourcedValue, names: Collection[str], spelled: Callable[[str], str] = str
 ) -> FieldValidationError:
@@ -191,10 +203,8 @@ def unknown_field_error(
     Args:
         spelled: Converts a field name to the naming convention used by the source of `given`.
     """
-    from difflib import get_close_matches  # Only needed on this error path.
-
-    close = get_close_matches(name, names, 1)
-    advice = f"did you mean {spelled(close[0])}?" if close else "remove it"
+    close = closest_name(name, names)
+    advice = f"did you mean {spelled(close)}?" if close else "remove it"
     return FieldValidationError(f"{name}{given.where}: no such setting; {advice}")
 
 

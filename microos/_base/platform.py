@@ -125,7 +125,7 @@ def private_file(data: bytes) -> Iterator[str]:
             file.flush()
             yield f"{PROC}/self/fd/{file.fileno()}"
     else:
-        import tempfile
+        import tempfile  # Keeps the command line fast.
 
         with tempfile.NamedTemporaryFile() as named:  # Mode 0600, and deleted on exit.
             named.write(data)
@@ -354,7 +354,7 @@ def _start_time(stat: dict[int, str]) -> float:
 
 def _list_processes(*selection: str) -> Iterator[ProcessInfo]:
     """Describe processes with `ps`, which unlike psutil also tells whether they called exec."""
-    from calendar import timegm
+    from calendar import timegm  # Keeps the command line fast.
 
     columns = ("pid", "ppid", "state", "flags", "time", "lstart", "command")
     output = _run_tool("ps", "-ww", *selection, *(f"-o{name}=" for name in columns))
@@ -385,14 +385,14 @@ def release_free_memory() -> None:
     glibc otherwise keeps every page that lies below a live object.
     """
     with suppress(ImportError, AttributeError, OSError):
-        import ctypes
+        import ctypes  # Keeps the command line fast.
 
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def _run_tool(*command: str) -> str:
     """Return the output of a system tool, or "" if it can't be run."""
-    import subprocess
+    import subprocess  # Keeps the command line fast.
 
     try:
         ended = subprocess.run(

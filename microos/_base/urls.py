@@ -6,10 +6,6 @@ Source: OpenTelemetry's semantic conventions for `url.full`, which use the same 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from urllib.request import Request
 
 REDACTED = "REDACTED"
 
@@ -38,32 +34,3 @@ def redact_url(url: str) -> str:
         url = f"{scheme[0] if scheme else ''}{REDACTED}{'' if '?' in head else at + tail}"
     base, mark, _ = url.partition("?")
     return f"{base}?{REDACTED}" if mark else base
-
-
-def request_for(url: str, headers: dict[str, str], body: bytes | None = None) -> Request:
-    """Return a urllib request that sends the URL's userinfo as Basic authentication.
-
-    urllib would treat the userinfo as part of the host, and quote the password in its error.
-
-    Raises:
-        ValueError: If the URL is malformed.
-    """
-    from base64 import b64encode
-    from urllib.parse import unquote, urlsplit
-    from urllib.request import Request
-
-    try:
-        parts = urlsplit(url)
-        _ = parts.port
-        is_valid = url.isprintable() and " " not in url
-    except ValueError:
-        is_valid = False
-    if not is_valid:
-        raise ValueError(f"invalid URL {redact_url(url)!r}; percent-encode its special characters")
-    request = Request(
-        parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl(), body, headers
-    )
-    if parts.username is not None:
-        login = unquote(f"{parts.username}:{parts.password or ''}").encode()
-        request.add_unredirected_header("Authorization", f"Basic {b64encode(login).decode()}")
-    return request

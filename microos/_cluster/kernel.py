@@ -142,18 +142,10 @@ class Kernel:
             self.gateway,
         )
         self.epochs = EpochMonitor(parts, self.log, self.finder, self.readiness)
-        self._role = RaftRole(
-            parts,
-            current,
-            self.log,
-            self.ring,
-            self.finder,
-            self.epochs,
-            self.readiness,
-            self.shutdown,
-        )
-        if not local.never_holds_log:
-            self._watch_leader()
+        if local.never_holds_log:
+            self._role = RaftRole(parts, current, self.log)
+        else:
+            self._role = self._create_member_role(parts, current)
         if self.registered is not None:
             self.machines.on_history_replaced(self.registered.trust_registry)
             if local.is_untrusted:
@@ -192,9 +184,22 @@ class Kernel:
         self.tasks.on_start(admission.run)
         return admission
 
-    def _watch_leader(self) -> None:
+    def _create_member_role(self, parts: GroupParts, current: CurrentGroup) -> RaftRole:
+        # The code that holds a Raft log takes more than 1 MB, which clients needn't load.
+        from microos._cluster.consensus.member.role import MemberRole
+
         watch = LeaderWatch(self.local, self.tasks, self.transport.links, self.members, self.log)
         self.telemetry.subscribe(LinkLost, watch.link_lost)
+        return MemberRole(
+            parts,
+            current,
+            self.log,
+            self.ring,
+            self.finder,
+            self.epochs,
+            self.readiness,
+            self.shutdown,
+        )
 
     def _serve_untrusted_clients(self) -> None:
         roster = ClientRoster()
@@ -212,7 +217,8 @@ class Kernel:
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start all of the node's tasks in `nursery`."""
-        local, members, seeds = self.local, self.members, self.finder.seeds
+        local = self.local
+        members = self.members
         self.tasks.attach(nursery)
         await self.engines.verify()
         log = local.recovered_log
@@ -229,7 +235,7 @@ class Kernel:
         if self.settings.raft.observer:
             members.adverts.set_has_log(False)
         members.health.begin()
-        seeds.start(nursery)
+        self.finder.seeds.start(nursery)
         nursery.start_soon(self.calls.run)
         nursery.start_soon(self.transport.links.run, *local.listeners)
         nursery.start_soon(members.gossip.run)

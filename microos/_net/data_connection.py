@@ -52,6 +52,7 @@ from microos._net.resumption import (
     Watchdogs,
     dial_beside_link,
 )
+from microos._net.transports import Selector, SelectorTransport, TrioTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 
@@ -142,9 +143,6 @@ class DataConnection:
 
     def start(self) -> None:
         """Start reading."""
-        # Imported lazily, because a node has no data connections until it makes or serves calls.
-        from microos._net.transports import Selector, SelectorTransport, TrioTransport
-
         if self.is_closed:
             self.close()
         elif isinstance(self.scheduler, TrioScheduler):

@@ -58,6 +58,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
 from microos._net.network import ByteStream, TlsSession, TlsSessionFactory
+from microos._net.tls_stream import start_tls
 from microos._net.wire import Channel, FrameReader
 from microos._security.keyring import DecryptionError
 from microos._security.user_credential import NO_PROOF, NONCE_SIZE, PROOF_SIZE, UserCredential
@@ -294,8 +295,6 @@ class HandshakeConnection:
             DecryptionError: If the peer doesn't speak TLS or doesn't belong to this cluster.
             trio.BrokenResourceError: If the connection closes during the handshake.
         """
-        from microos._net.tls_stream import start_tls  # A node without a secret never needs it.
-
         tls_stream = await start_tls(self.stream, session, clock, received)
         self.stream = tls_stream
         self.certified_node, self.certified_service = tls_stream.node_id, tls_stream.service

@@ -252,7 +252,7 @@ class LocalListener(SystemListener):
     """A listener on the node's Unix socket; see `LocalSocket`."""
 
     def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
-        from microos._net.local import LocalSocket
+        from microos._net.local import LocalSocket  # Clients have no such socket.
 
         self._local = LocalSocket(cluster, address, data_dir)
         super().__init__(self._local.socket)

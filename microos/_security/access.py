@@ -44,6 +44,7 @@ from typing import Annotated, Any, Literal, NamedTuple, NoReturn
 import msgspec
 
 from microos._base import limits
+from microos._base.fields import closest_name
 from microos._base.types import NodeId, client_name_suffix
 from microos._security.audit import AuditRecord
 from microos.errors import MicroosError, UnauthorizedError
@@ -393,9 +394,7 @@ def check_resource(pattern: str) -> None:
 def check_scope_name(scope: str) -> None:
     """Raise `ValueError` if `scope` has the reserved prefix but isn't one of the platform's."""
     if scope.lower().startswith("microos:") and scope not in PLATFORM_SCOPES:
-        from difflib import get_close_matches
-
-        (closest,) = get_close_matches(scope.lower(), PLATFORM_SCOPES, 1, 0.0)
+        closest = closest_name(scope.lower(), PLATFORM_SCOPES, cutoff=0.0)
         raise ValueError(
             f"unknown scope {scope!r}; did you mean {closest!r}? The prefix microos: is reserved "
             f"for these scopes: {', '.join(PLATFORM_SCOPES)}"

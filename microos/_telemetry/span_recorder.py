@@ -52,6 +52,7 @@ from microos._telemetry.trace_context import (
     select_trace_headers,
     unpack_headers,
 )
+from microos._telemetry.tracebacks import capture_traceback
 from microos.errors import RemoteError
 from microos.settings import TraceSettings
 
@@ -295,8 +296,6 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         if self.kind == "handler" and isinstance(error, RemoteError):
             error = error.__context__ or error  # This is what the handler itself raised.
         with suppress(RecursionError):  # The span may end just below the recursion limit.
-            from microos._telemetry.tracebacks import capture_traceback
-
             self.traceback = capture_traceback(error)
 
     def fail(self, error: str) -> None:

@@ -107,7 +107,7 @@ class AuthDriver(Handle):
 
     def _trust_provider(self) -> None:
         """Accept the external provider's tokens as well as the cluster's own."""
-        from microos.auth._oidc import ExternalProvider  # Only this setting needs it.
+        from microos.auth._oidc import ExternalProvider  # It loads an HTTP client.
 
         on_keys_changed = partial(self._on_event, None)
         self.issuer.provider = ExternalProvider(self._kernel, self.rejections, on_keys_changed)

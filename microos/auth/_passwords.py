@@ -6,6 +6,8 @@ secrets have 256 random bits, for which SHA-256 is sufficient.
 
 An operator who has lost every password can recover an account with the cluster secret. The operator
 proves knowledge of that secret by using it to authenticate the account name.
+
+`cryptography` takes several megabytes, so it is imported by the functions that need it.
 """
 
 from __future__ import annotations

@@ -17,6 +17,8 @@ certificate. Its audience is `BOUND_AUDIENCE`, so verifiers that ignore `cnf` re
 
 joserfc verifies the tokens. They are signed without it, because it draws the ECDSA nonce from the
 operating system, whereas the simulator needs the deterministic one of RFC 6979.
+
+`cryptography` takes several megabytes, so it is imported by the functions that need it.
 """
 
 from __future__ import annotations

@@ -194,7 +194,7 @@ class ConfigResolver:
     # Files and URLs.
 
     def _add_readers(self, settings: ConfigSettings) -> None:
-        # Import lazily, because few nodes use file or URL sources.
+        # This module loads an HTTP client, which takes more than 1 MB.
         from microos.config._sources import FileReader, UrlReader, describe_error
 
         for name in settings.files:
@@ -214,7 +214,7 @@ class ConfigResolver:
 
     async def _poll(self, source: LocalSource, reader: SourceReader, interval: float) -> None:
         """Poll a source until cancelled."""
-        from microos.config._sources import describe_error, read
+        from microos.config._sources import describe_error, read  # See `_add_readers`.
 
         limiter = trio.CapacityLimiter(1)
         while True:

@@ -7,6 +7,7 @@ files and retargeted symbolic links.
 from __future__ import annotations
 
 import time
+import tomllib
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -18,7 +19,7 @@ import trio
 
 from microos._base import limits
 from microos._base.extras import missing_extra
-from microos._base.urls import request_for
+from microos._base.url_request import request_for
 from microos.config._layers import SourceReader, encode_documents
 
 TIMEOUT = 10.0
@@ -113,8 +114,6 @@ def parse(suffix: str, data: bytes) -> Documents:
 
 def _decode(suffix: str, data: bytes) -> Any:
     if suffix == ".toml":
-        import tomllib
-
         return tomllib.loads(data.decode())
     if suffix in (".yaml", ".yml"):
         try:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from importlib import import_module
 from typing import Any, Literal, Protocol
 
 import msgspec
@@ -314,8 +315,7 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
         ValueError: If the URL is invalid, or no backend supports its scheme.
         ImportError: If the backend's driver isn't installed.
     """
-    # Import lazily, because only nodes that serve a database need these modules.
-    from importlib import import_module
+    # This module takes more than 1 MB, and only nodes that serve a database need it.
     from importlib.metadata import entry_points
 
     scheme, colon, _ = url.partition("://")

@@ -50,6 +50,7 @@ from microos.ring.core import (
     StoreCore,
     StoreEffects,
 )
+from microos.ring.delegation import DelegatingStoreCore
 from microos.ring.messages import (
     AnyRingResponse,
     ReplicaResponse,
@@ -156,8 +157,6 @@ class StoreDriver(StoreCoordinator):
         kernel, now, wall = self._kernel, self._scheduler.now(), self._scheduler.wall()
         kind = StoreCore
         if is_untrusted(kernel.ring.owner.node_id):
-            from microos.ring.delegation import DelegatingStoreCore
-
             kind = DelegatingStoreCore
 
         # All cores of a process share one start time, because replicas use the sender's uptime to

@@ -253,7 +253,7 @@ def setup(
         set_rate(rate_max)
         outputs: list[LogOutput] = []
         if file is not None:
-            from microos.log._file import RotatingLogFile
+            from microos.log._file import RotatingLogFile  # It loads `logging.handlers`.
 
             Path(file).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             destination = RotatingLogFile(Path(file), size_max, age_max)

@@ -33,6 +33,7 @@ from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
 from microos.kv._kv import Kv
+from microos.metrics._archive import HistoryArchive
 from microos.metrics._traffic import (
     ARCHIVED_KINDS,
     HISTORY,
@@ -177,8 +178,6 @@ class History(Handle):
         )
         self._archive = None
         if not kernel.settings.client:
-            from microos.metrics._archive import HistoryArchive
-
             self._archive = HistoryArchive(kernel, kv)
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._leave)

@@ -35,6 +35,7 @@ from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember
 from microos.kv._kv import Kv
+from microos.metrics._gather import SCRAPED_TTL, MetricGathering
 from microos.metrics._ledger import BUCKET, MetricLedger
 from microos.metrics._process import (
     ProcessShare,
@@ -236,8 +237,6 @@ class MetricReporter:
                 is_final=is_denial,
             )
             return decode_cluster_report(response)
-        from microos.metrics._gather import SCRAPED_TTL, MetricGathering
-
         gathering = MetricGathering(kernel, self._ledger, request, timeout)
         report = await gathering.run(query)
         if request.purpose == "prometheus":

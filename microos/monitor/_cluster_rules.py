@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from datetime import UTC, datetime
 
 from microos._base import limits
 from microos._base.types import is_untrusted, region_of
@@ -524,6 +525,4 @@ RISK_RULES = (
 
 
 def _format_utc(unix_time: float) -> str:
-    from datetime import UTC, datetime
-
     return f"{datetime.fromtimestamp(unix_time, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from typing import Literal
+from urllib.parse import quote
 
 import msgspec
 
@@ -61,8 +62,6 @@ class Finding(msgspec.Struct, frozen=True):
 
 def subject_link(kind: SubjectKind, subject: str) -> FindingLink:
     """Return the link to the console page that shows a subject."""
-    from urllib.parse import quote  # Not needed at startup.
-
     name = quote(subject, safe="")
     return {
         "cluster": FindingLink("Nodes", "#/nodes"),

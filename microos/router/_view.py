@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base import shared_state
+from microos._base.fields import closest_name
 from microos._base.types import RandomSource, is_in_region
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Instance
@@ -220,10 +221,8 @@ def _suggestion(name: str, names: Collection[str]) -> str:
     """Return a "did you mean …?" hint for the closest match, or an empty string."""
     if len(names) > SUGGESTION_CANDIDATES_MAX:
         return ""
-    from difflib import get_close_matches  # Rarely needed, so imported lazily.
-
-    close = get_close_matches(name, list(names), 1)
-    return f"did you mean {close[0]!r}?" if close else ""
+    close = closest_name(name, names)
+    return f"did you mean {close!r}?" if close else ""
 
 
 class EndpointView:

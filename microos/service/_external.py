@@ -6,7 +6,8 @@ from urllib.parse import urlsplit
 from urllib.request import ProxyHandler, build_opener
 
 from microos._base.types import Address
-from microos._base.urls import redact_url, request_for
+from microos._base.url_request import request_for
+from microos._base.urls import redact_url
 
 TIMEOUT = 2.0
 """The socket timeout for a health check, in seconds."""

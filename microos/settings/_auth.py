@@ -1,6 +1,7 @@
 """Settings for authentication, with the cluster's own accounts or an external provider."""
 
 from collections.abc import Iterator
+from importlib.util import find_spec
 from typing import Annotated
 
 from msgspec import Meta
@@ -108,9 +109,7 @@ def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
     """Yield an error for each invalid or unsafe setting of an external provider."""
     if oidc == OidcSettings():
         return
-    # Imported lazily, because only nodes with an external provider need them.
-    from importlib.util import find_spec
-
+    # Every command imports the settings, so they load only what is configured.
     from microos._base.extras import missing_extra
     from microos._security.grants import parse_grant
 

@@ -1,6 +1,7 @@
 """Settings for durable events."""
 
 from collections.abc import Iterator
+from importlib.util import find_spec
 from typing import Annotated
 
 from msgspec import Meta
@@ -43,9 +44,7 @@ def validate_event(event: EventSettings) -> Iterator[str]:
     url = event.backend
     if not url:
         return
-    # Imported lazily, because few nodes use an external backend.
-    from importlib.util import find_spec
-
+    # Every command imports the settings, so they load only what is configured.
     from microos._base.extras import missing_extra
     from microos._base.kafka_url import parse_url
 

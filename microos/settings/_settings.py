@@ -642,7 +642,7 @@ def _validate_advertise(text: str, bind: PortRange) -> Iterator[str]:
 
 
 def _validate_secret(secret: str) -> Iterator[str]:
-    # Import lazily, because this module is only needed when a cluster secret is configured.
+    # Every command imports the settings, so they load only what is configured.
     from microos._security.keyring import parse_keys
 
     try:
@@ -660,6 +660,6 @@ def _validate_token(text: str) -> Iterator[str]:
 
 def _parse_token(text: str) -> Any:
     """Parse a `JoinToken`, raising `ValueError` if it is malformed."""
-    from microos._security.join_token import parse_token  # Imported lazily.
+    from microos._security.join_token import parse_token  # Keeps the command line fast.
 
     return parse_token(text)

@@ -31,7 +31,7 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
     file = Path(_FILE if path is None else path)
     if path is None and not file.is_file():
         return {}
-    import tomllib  # Imported lazily, because many nodes have no settings file.
+    import tomllib  # Keeps the command line fast where there is no settings file.
 
     try:
         found = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))

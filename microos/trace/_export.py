@@ -17,7 +17,8 @@ from urllib.request import HTTPRedirectHandler, build_opener
 
 import msgspec
 
-from microos._base.urls import redact_url, request_for
+from microos._base.url_request import request_for
+from microos._base.urls import redact_url
 from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.log_record import log_event
 from microos._telemetry.span import Span, exception_attributes

@@ -45,7 +45,7 @@ from microos.gossip.members import GossipMember, MemberState
 from microos.kv._kv import Kv
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import TraceSettings
-from microos.trace._search import TraceIndex
+from microos.trace._search import TraceIndex, describe, digest_of, match, propose, rank_candidates
 
 BUCKET = "microos.traces"
 
@@ -304,8 +304,6 @@ class Traces(Handle):
         """
         if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
             raise ValueError(f"limit must be between 1 and {limits.TRACE_RESULTS_MAX}, got {limit}")
-        from microos.trace._search import match, rank_candidates
-
         since = max(since, self._clock.wall() - self._ttl)
         query = TraceQuery(service, node, text, failed, slower, since, until)
         proposals, missing = await self._search_query.ask(encode(query), timeout)
@@ -379,13 +377,9 @@ class Traces(Handle):
         return encode(self._recorder.read(ids))
 
     async def _handle_search(self, call: IncomingCall) -> bytes:
-        from microos.trace._search import propose
-
         return encode(propose(_decode_query(call.body), self._recorder, self._index))
 
     async def _handle_describe(self, call: IncomingCall) -> bytes:
-        from microos.trace._search import describe
-
         request = _decode_describe(call.body)
         if request is None:
             return encode(list(self._index.backfill()))
@@ -493,8 +487,6 @@ class Traces(Handle):
 
     async def _store(self, ids: list[str]) -> None:
         """Collect the spans of these traces from all nodes and store them."""
-        from microos.trace._search import digest_of
-
         for id in ids:
             del self._due[id]
         found, _ = await self._collect(ids, TIMEOUT)

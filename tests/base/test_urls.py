@@ -9,7 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from microos import Service, Settings
-from microos._base.urls import redact_url, redact_urls, request_for
+from microos._base.url_request import request_for
+from microos._base.urls import redact_url, redact_urls
 from microos._telemetry.log_record import record
 from microos._telemetry.span_recorder import to_field_value
 from microos.config._sources import UrlReader

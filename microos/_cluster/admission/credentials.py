@@ -33,6 +33,7 @@ from microos._net.handshake import (
 )
 from microos._net.network import TlsSessionFactory
 from microos._net.wire import FLAG_ADMISSION, pack_preface
+from microos._security.join_token import parse_token
 from microos._security.keyring import Keyring, key_id, parse_keys
 from microos._storage.disk import Disk
 from microos._storage.files import read_small, write_small
@@ -72,6 +73,13 @@ def machine_id_of(public_key: bytes) -> NodeId:
     return NodeId(hashlib.sha256(public_key).hexdigest()[:16])
 
 
+def _public_key(private: bytes) -> bytes:
+    # `cryptography` takes several megabytes, and a cluster without join tokens may not need it.
+    from microos._net.certificates import MemberKey
+
+    return MemberKey(private).public
+
+
 class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
     """A member's keys, as stored in the `member` file."""
 
@@ -82,9 +90,7 @@ class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
 
     def own_entry(self) -> RegisteredMember:
         """Return this machine's registry entry, as last saved."""
-        from microos._net.certificates import MemberKey
-
-        public = MemberKey(self.private).public
+        public = _public_key(self.private)
         for member in self.cluster.members:
             if member.key == public:
                 return member
@@ -130,11 +136,9 @@ async def obtain_credentials(
         raise _mode_mismatch(
             "that does not use join tokens", "remove bootstrap=tokens or the join token"
         )
-    from microos._net.certificates import MemberKey
-
     # Persist the private key first, so that a retry after a lost response uses the same key.
     await write_small(runtime.disk, FILE, encode(saved))
-    me = RegisteredMember(node_id, name, MemberKey(saved.private).public, address)
+    me = RegisteredMember(node_id, name, _public_key(saved.private), address)
     if settings.client:
         me = msgspec.structs.replace(
             me, node_id=machine_id_of(me.key), is_client=True, is_ephemeral=is_ephemeral
@@ -143,8 +147,6 @@ async def obtain_credentials(
         secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
         cluster = AdmissionResponse(secrets, 1, runtime.entropy(32), 0, (me,))
     else:
-        from microos._security.join_token import parse_token  # Most clusters use a secret.
-
         token = parse_token(settings.join_token)
         log_event(runtime.observe, "info", "node.admitting", address=token.address)
         cluster = await request_admission(

@@ -16,6 +16,7 @@ from microos._cluster.admission.credentials import MemberCredentials
 from microos._cluster.admission.registry import MemberRegistry
 from microos._cluster.denials import DenialLog
 from microos._cluster.local_node import LocalNode
+from microos._net.certificates import MemberKey, encrypt_for, is_signed
 from microos._net.handshake import AdmissionResponse, Hello, RegisteredMember
 from microos._security.access import AccessDenied
 from microos._security.keyring import DecryptionError, Keyring, key_id
@@ -32,8 +33,6 @@ _SECRETS_CONTEXT = ("cluster secrets",)
 
 def encrypt_traffic_key(member: RegisteredMember, traffic: bytes, number: int) -> bytes:
     """Encrypt the traffic key that has this sequence number for one member."""
-    from microos._net.certificates import encrypt_for
-
     return encrypt_for(member.key, traffic, _traffic_key_info(number))
 
 
@@ -139,8 +138,6 @@ class ClusterKeys(RegisteredKeys):
     def __init__(
         self, local: LocalNode, credentials: MemberCredentials, denials: DenialLog
     ) -> None:
-        from microos._net.certificates import MemberKey
-
         super().__init__(credentials)
         self._runtime = local.runtime
         self._clock = local.runtime.clock
@@ -159,8 +156,6 @@ class ClusterKeys(RegisteredKeys):
 
     def is_valid(self, node_id: NodeId, announcement: bytes, proof: bytes) -> bool:
         """Verify the signature on a member's announcement, and count any failure."""
-        from microos._net.certificates import is_signed
-
         member = self.members.get(node_id)
         if member is None or member.revoked or member.is_client:
             self._runtime.counters["admission.announced_by_others"] += 1

@@ -1,6 +1,6 @@
 """Drives the Raft core, and lets every node submit commands and read replicated state.
 
-Features use `log.py`, whatever the node's role is, and `role.py` moves a node between the roles.
+Features use `log.py`, whatever the node's role is, and `member/role.py` changes that role.
 
 | Folder | What it holds |
 |---|---|

@@ -122,6 +122,7 @@ class ClusterFinder:
         Args:
             on_disk: Called when the disk fills up, and when it has free space again.
         """
+        # A client resolves seeds too, but never bootstraps and needn't load the protocol.
         from microos._cluster.formation.bootstrap import Bootstrapper, read_state
         from microos.raft.bootstrap import AcceptorsDiffer, Bootstrap, SeedList, single_node_cluster
         from microos.raft.seed_census import SeedCensus
@@ -200,7 +201,7 @@ class ClusterFinder:
 
     def _survey(self) -> SeedSurvey:
         """Match the seeds' addresses with the nodes that advertise them or responded at them."""
-        from microos.raft.seed_census import SeedSurvey
+        from microos.raft.seed_census import SeedSurvey  # See `run`.
 
         live, is_local = self._live(), is_loopback(str(self._address))
         missing = self._members.gossip.core.seeds_missing()

@@ -43,6 +43,7 @@ from microos.ring.epochs import (
     encode_state,
 )
 from microos.ring.placement import PlacementCache
+from microos.ring.planner import RingCommandFinished, RingPlanner
 from microos.ring.reports import InSyncReport, RingMemberTable
 from microos.ring.ring import Ring
 from microos.settings import RingSettings
@@ -183,8 +184,6 @@ class OwnershipProposer:
 
     async def run(self) -> None:
         """Run the planner on the leader after each change, and at least once per second."""
-        from microos.ring.planner import RingPlanner
-
         while True:
             self._notified = trio.Event()
             if not self.leads():
@@ -200,8 +199,6 @@ class OwnershipProposer:
 
     async def _plan(self, planner: RingPlanner) -> bool:
         """Submit the planner's next command, and return whether there was one."""
-        from microos.ring.planner import RingCommandFinished
-
         now = self.clock.now()
         planner.receive(self.state(), now)
         planner.receive(self.seen(), now)

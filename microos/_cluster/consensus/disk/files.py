@@ -37,6 +37,13 @@ from microos._storage.files import (
     wrap_os_errors,
     write_small,
 )
+from microos._storage.snapshot import (
+    RELEASE_MEMORY_ABOVE,
+    decode_snapshot,
+    encode_snapshot,
+    read_snapshot,
+    write_snapshot,
+)
 from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberFile
@@ -163,7 +170,7 @@ class NodeFiles:
 
         This replaces any existing log, but preserves the node's current term and vote.
         """
-        from microos.raft.log import RaftLog
+        from microos.raft.log import RaftLog  # See `_open_log`.
 
         log = await self.join(cluster)
         before = log.hard_state
@@ -178,8 +185,6 @@ class NodeFiles:
         The switch is atomic: after a crash, the node restarts in either the old epoch or the new
         one.
         """
-        from microos._storage.snapshot import encode_snapshot
-
         voters = (self.identity.node_id,)
         configuration = machines.configuration = Configuration(voters=voters)
         mark = SnapshotMark(machines.applied, Term(1), configuration, machines.time)
@@ -190,7 +195,7 @@ class NodeFiles:
 
     async def _open_log(self, cluster: InitialCluster) -> OpenLog:
         """Open the log, seeding it with a snapshot if this node is one of the initial voters."""
-        from microos._storage.snapshot import read_snapshot
+        # Every node has these files, but a client has no log and needn't load the code for one.
         from microos._storage.wal import WriteAheadLog, archive_older_epoch
         from microos.raft.log import RaftLog
 
@@ -214,8 +219,6 @@ class NodeFiles:
         self, wal: WriteAheadLog, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]
     ) -> None:
         """Seed a log with a snapshot. On error, close it so that the caller can reopen it."""
-        from microos._storage.snapshot import write_snapshot
-
         try:
             await write_snapshot(self._disk, mark, state)
             await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
@@ -225,8 +228,6 @@ class NodeFiles:
 
     async def _first_state(self, cluster: InitialCluster) -> tuple[SnapshotMark, tuple[bytes, ...]]:
         """Return the snapshot that an initial voter's log starts from."""
-        from microos._storage.snapshot import decode_snapshot
-
         if cluster.epoch > 1:
             with wrap_os_errors(FIRST_STATE):
                 data = await read_file(self._disk, FIRST_STATE)
@@ -248,8 +249,6 @@ async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMac
     Call this before the node joins the Raft group, because a long replay would delay heartbeats.
     Events emitted during the replay are discarded, since they predate the restart.
     """
-    from microos._storage.snapshot import RELEASE_MEMORY_ABOVE
-
     state = CompositeMachine(log.epoch, machines)
     if size := sum(map(len, log.snapshot)):
         state.restore(log.snapshot)

@@ -1,0 +1,260 @@
+"""Moves a member between its roles in the Raft group.
+
+    find or bootstrap a cluster ─▶ holds the log ◀──────▶ observer
+                                   `MemberGroup`          `ClientGroup`
+                                     └─▶ next cluster epoch (`formation/epochs.py`)
+
+The leader chooses the nodes that hold the log (`raft/autopilot.py`): the voters, plus up to
+`raft.learners` others. A node that has lost contact with the leader, or isn't in the group yet,
+asks a member whether the group has room for another log replica. If the group is full, the node
+becomes an observer. When an observer later appears in the Raft configuration, it creates a log and
+rejoins the group.
+
+A member whose log belongs to a replaced history (`raft/lineage.py`) takes the same detour, because
+Raft would never overwrite entries that the member considers committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from microos._base.clock import next_second
+from microos._base.codec import Decoder, encode
+from microos._base.types import Index
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.consensus.client.group import ClientGroup
+from microos._cluster.consensus.current_group import CurrentGroup
+from microos._cluster.consensus.disk.disk_retry import retry_while_full
+from microos._cluster.consensus.disk.files import OpenLog
+from microos._cluster.consensus.feed.protocol import (
+    IS_REPLACED,
+    FeedRequest,
+    FeedSnapshotChunk,
+    position_of,
+)
+from microos._cluster.consensus.feed.streamer import StateStreamer
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.consensus.member.group import MemberGroup
+from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.consensus.role import RaftRole, Replayed
+from microos._cluster.consensus.sessions.driver import SUBMIT
+from microos._cluster.diagnostics import ClusterEstablished, DiskFull, DiskWritable
+from microos._cluster.formation.epochs import EpochMonitor
+from microos._cluster.formation.join import ClusterFinder, announce_cluster
+from microos._cluster.membership.ring import RingOwnership
+from microos._cluster.readiness import NodeReadiness
+from microos._cluster.shutdown.sequence import ShutdownSequence
+from microos._telemetry.log_record import log_event
+from microos.errors import MicroosError, StorageError
+from microos.raft.autopilot import log_holders
+from microos.raft.composite import CompositeMachine, MachineRestored
+from microos.raft.configuration import voters as all_voters
+from microos.raft.entry import InitialCluster
+
+HAS_VACANCY = "microos.place"
+"""The endpoint that reports whether the Raft group includes the caller or has a vacancy."""
+
+VACANCY_TIMEOUT = 2.0
+"""Seconds to wait for a response from `HAS_VACANCY` or `IS_REPLACED`."""
+
+_decode_bool: Decoder[bool] = Decoder(bool)
+
+
+class MemberRole(RaftRole):
+    """The role of a node that holds the log, or observes until the group has room for it."""
+
+    def __init__(
+        self,
+        parts: GroupParts,
+        current: CurrentGroup,
+        log: ReplicatedLog,
+        ring: RingOwnership,
+        finder: ClusterFinder,
+        epochs: EpochMonitor,
+        readiness: NodeReadiness,
+        shutdown: ShutdownSequence,
+    ) -> None:
+        super().__init__(parts, current, log)
+        self._calls = parts.transport.calls
+        self._random = parts.local.runtime.random("place")
+        self._ring = ring
+        self._finder = finder
+        self._epochs = epochs
+        self._readiness = readiness
+        self._streamer = StateStreamer(parts, log, finder)
+        shutdown.on_stop(lambda deadline: self._streamer.end())
+        self._calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
+        self._calls.serve(HAS_VACANCY, self._has_vacancy, while_draining=True)
+
+    async def run(self, recovered: Replayed | None) -> None:
+        """Find or bootstrap a cluster if necessary, and participate until the storage fails."""
+        if recovered is None:
+            cluster = await self._finder.run(self._readiness.report_disk)
+            recovered = await self._open(lambda: self._local.files.join(cluster))
+        while recovered is not None:
+            recovered = await self._hold_log(*recovered)
+        log_event(
+            self._telemetry.emit, "error", "node.storage_failed", reason=self._readiness.reason()
+        )
+        self._readiness.failed.set()
+
+    async def _open(self, open_log: Callable[[], Awaitable[OpenLog]]) -> Replayed:
+        log = await retry_while_full(self._clock, open_log, self._readiness.report_disk)
+        return await self.replay(log)
+
+    # Running with a log replica.
+
+    async def _hold_log(self, log: OpenLog, machines: CompositeMachine) -> Replayed | None:
+        """Participate in the Raft group for one cluster epoch.
+
+        Returns:
+            The log to continue with, either in the next epoch or after a period as an observer, or
+            None if the storage has failed.
+        """
+        epochs = self._epochs
+        group = self._enter_group(log, machines)
+        left_at: FeedRequest | None = None
+
+        async def leave_after(wait: Callable[[MemberGroup], Awaitable[FeedRequest]]) -> None:
+            nonlocal left_at
+            left_at = await wait(group)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            epochs.begin(nursery.cancel_scope)
+            nursery.start_soon(leave_after, self._wait_until_no_vacancy)
+            nursery.start_soon(leave_after, self._wait_until_history_replaced)
+            nursery.start_soon(self._ring.proposer.run)
+            nursery.start_soon(self._become_ready, group)
+            nursery.start_soon(epochs.follow, group)
+            await group.run()
+            nursery.cancel_scope.cancel()
+        open_next = epochs.open_next
+        if open_next is None:
+            return None if left_at is None else await self._observe(group, left_at)
+        # Wake blocked tasks, so that they wait for the next epoch instead.
+        self._log.caught_up.set()
+        self._use(None)
+        self._current.joined = trio.Event()
+        self._current.caught_up = trio.Event()
+        epochs.ended.set()
+        await self._streamer.end()
+        group.sessions.end()  # Sessions don't carry over to the next epoch.
+        await group.consensus.end()
+        return await self._open(open_next)
+
+    def _enter_group(self, log: OpenLog, machines: CompositeMachine) -> MemberGroup:
+        identity, earlier = self._local.files.identity, self._log.group
+        if earlier is None:
+            self._telemetry.emit("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
+        self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
+        self._members.adverts.set_has_log(True)
+        sessions = earlier.sessions if earlier is not None else None
+        group = self._use(MemberGroup(self._parts, log, machines, self._log.caught_up, sessions))
+        if isinstance(earlier, ClientGroup):
+            earlier.end()
+        for machine in self._parts.machines.all:
+            self._parts.machines.dispatch(machine.number, MachineRestored(machines.applied))
+        self._log.joined.set()
+        return group
+
+    async def _wait_until_no_vacancy(self, group: MemberGroup) -> FeedRequest:
+        """Poll once per second until the group has no vacancy, and return this node's position."""
+        while True:
+            await self._clock.sleep_until(next_second(self._clock.now()))
+            configuration = group.machines.configuration
+            if group.consensus.has_active_leader and self._local.node_id in configuration.members():
+                continue
+            able = self._members.with_log()
+            # Prefer querying a voter, so that a faulty non-voter can't evict other nodes from the
+            # Raft group.
+            able = [node_id for node_id in able if node_id in all_voters(configuration)] or able
+            if not able:
+                continue
+            member, deadline = self._random.choice(able), self._clock.now() + VACANCY_TIMEOUT
+            with suppress(MicroosError):
+                reply = await self._calls.attempt(member, HAS_VACANCY, b"", deadline)
+                if not _decode_bool(reply.body):
+                    return position_of(self._local.cluster_id, group.machines)
+
+    async def _wait_until_history_replaced(self, group: MemberGroup) -> FeedRequest:
+        """Poll once per second until a new leader confirms that it lacks this node's history.
+
+        Returns:
+            A position that the leader's history doesn't include.
+        """
+        # Ask about a position from before that leader's time. If terms and indexes happen to match,
+        # Raft appends its entries to the abandoned ones, and later positions look right.
+        known = position_of(self._local.cluster_id, group.machines)
+        while True:
+            await self._clock.sleep_until(next_second(self._clock.now()))
+            leader = next((m for m in self._members.all() if m.node_id == group.leader), None)
+            if leader is None:
+                continue
+            current = position_of(self._local.cluster_id, group.machines)
+            is_new_leader = known.tenure is not None and known.tenure.boot != leader.boot
+            if is_new_leader and not group.leads():
+                deadline = self._clock.now() + VACANCY_TIMEOUT
+                try:
+                    reply = await self._calls.attempt(
+                        leader.node_id, IS_REPLACED, encode(known), deadline
+                    )
+                    if _decode_bool(reply.body):
+                        return known
+                except MicroosError:
+                    continue
+            known = current
+
+    async def _has_vacancy(self, call: IncomingCall) -> bytes:
+        group = await self._log.wait_member(call.deadline)
+        # A partitioned member may have a stale configuration.
+        await group.barrier(call.deadline)
+        configuration = group.machines.configuration
+        if call.caller in configuration.members():
+            return encode(True)
+        replicas = log_holders(configuration, self._members.adverts.group())
+        return encode(len(replicas) < self._local.settings.raft.log_replicas)
+
+    async def _submit_for_another(self, call: IncomingCall) -> bytes:
+        """Commit a command for a node whose own disk is full or stalled."""
+        group = await self._log.wait_member(call.deadline)
+        return await group.submit_for_another(call.body, call)
+
+    # Running without a log replica.
+
+    async def _observe(self, former: MemberGroup, position: FeedRequest) -> Replayed | None:
+        """Run as an observer until added to the Raft group, then return as `_hold_log` does."""
+        readiness, registry = self._readiness, self._parts.machines
+        log: OpenLog | None = None
+
+        async def begin_log(last: FeedSnapshotChunk, state: list[bytes]) -> bool:
+            nonlocal log
+            mark, cluster = last.mark, InitialCluster(last.cluster, last.epoch)
+            assert mark is not None
+            try:
+                log = await self._local.files.begin_log(cluster, mark, state)
+            except StorageError as error:
+                if error.reason != "full":
+                    readiness.disk_problem = str(error)
+                    return True
+                if not readiness.disk_problem:
+                    readiness.report_disk(DiskFull(str(error)))
+                return False
+            if readiness.disk_problem:
+                readiness.report_disk(DiskWritable())
+            return True
+
+        self._members.adverts.set_has_log(False)
+        await self._streamer.end()
+        group = self._use(ClientGroup(self._parts, sessions=former.sessions, begin_log=begin_log))
+        group.continue_from(position)
+        await former.consensus.end()
+        for machine in registry.all:
+            if machine.number in registry.members_only:
+                machine.restore(b"")  # Reset the state machine to release its memory.
+                registry.dispatch(machine.number, MachineRestored(Index(0)))
+        await self._follow(group)
+        return None if log is None else await self.replay(log)
