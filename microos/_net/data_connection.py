@@ -131,18 +131,39 @@ class DataConnection:
         idle_after = IDLE_BEFORE_PROBE if inbound else CHECK_INTERVAL
         self.watchdog = ConnectionWatchdog(watchdogs, self, idle_after)
         self.transport: StreamTransport | None = None
-        self.on_frames: Callable[[list[bytes], float], None] = do_nothing
-        """Receives frames and their arrival time. A `RemoteProtocolError` closes the connection."""
+        self._on_frames: Callable[[list[bytes], float], None] = do_nothing
         self.has_calls: Callable[[], bool] = bool
         self.drained: Callable[[], None] = do_nothing
-        self.on_lost: Callable[[], None] = do_nothing
+        self._on_lost: Callable[[], None] = do_nothing
         self._reader = connection.reader
         self._on_closed = on_closed
         self._queued_controls = 0
         self._backlog_max = limits.LINK_BULK_BYTES
 
-    def start(self) -> None:
-        """Start reading."""
+    def start(
+        self,
+        *,
+        on_frames: Callable[[list[bytes], float], None],
+        on_drained: Callable[[], None],
+        on_lost: Callable[[], None],
+        has_calls: Callable[[], bool],
+    ) -> None:
+        """Start reading, on behalf of the driver that the connection has been handed to.
+
+        Args:
+            on_frames: Receives frames and their arrival time. A `RemoteProtocolError` closes the
+                connection.
+            on_drained: Called when the queued frames have been written.
+            on_lost: Called once, when the connection closes.
+            has_calls: Returns whether calls are in flight. It is called in the node's thread.
+        """
+        self._on_frames = on_frames
+        self.drained = on_drained
+        self._on_lost = on_lost
+        self.has_calls = has_calls
+        self._open_transport()
+
+    def _open_transport(self) -> None:
         if self.is_closed:
             self.close()
         elif isinstance(self.scheduler, TrioScheduler):
@@ -196,7 +217,7 @@ class DataConnection:
             if replay.received >= replay.ack_due:
                 self._send_control(LinkAck)
             if bodies:
-                self.on_frames(bodies, now)
+                self._on_frames(bodies, now)
         except RemoteProtocolError:
             self.close()
 
@@ -215,7 +236,7 @@ class DataConnection:
         self.transport.detach()
         data = self.replay.switch(self.stream, peer_received)
         self.stream, self._backlog_max = stream, limits.LINK_BULK_BYTES + len(data)
-        self.start()
+        self._open_transport()
         if (transport := self.transport) is not None:
             transport.write(data)
             transport.poll()  # The handshake may have left input in the TLS session.
@@ -232,7 +253,7 @@ class DataConnection:
         """Close the connection, failing its calls. Idempotent."""
         self.is_retired = self.is_closed = True
         transport, self.transport = self.transport, None
-        on_lost, self.on_lost = self.on_lost, do_nothing
+        on_lost, self._on_lost = self._on_lost, do_nothing
         (transport or self.stream).close()
         self.replay.close()
         self.scheduler.call_in_node(partial(self._on_closed, self))

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -19,6 +19,7 @@ from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, encode_in_order
 from microos._base.hlc import HybridClock, to_unix_time
 from microos._base.types import Version
+from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._security.access import actor
@@ -44,9 +45,6 @@ from microos.config._secrets import (
     secret_reader,
 )
 from microos.errors import ConflictError, RejectedError
-
-if TYPE_CHECKING:
-    from microos._cluster.consensus.ask_member.queries import MemberQuery
 
 TIMEOUT = 5.0
 """The default number of seconds to wait for a change to be committed."""
@@ -80,8 +78,7 @@ class ClusterDocuments:
         self.machine = ConfigMachine()
         self.machine.check_client_write = self._check_client_write
         self.machine.decrypt_secrets = partial(decrypt_secrets, kernel.keyring)
-        if not kernel.settings.client:
-            _ = self._encryption
+        self._encryption = self._create_encryption()
         kernel.machines.register(self.machine, on_event)
         kernel.reencryption.register(self._reencrypt)
         kernel.shutdown.add_handover("config", self._unclaimed)
@@ -264,12 +261,8 @@ class ClusterDocuments:
             )
         return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12), namespace, path)
 
-    @cached_property
-    def _encryption(self) -> MemberQuery[_EncryptRequest, bytes]:
-        """The endpoint at which members encrypt the secrets of untrusted clients."""
-        from microos._cluster.consensus.ask_member.queries import (
-            MemberQuery,  # Few clients need it.
-        )
+    def _create_encryption(self) -> MemberQuery[_EncryptRequest, bytes]:
+        """Create the endpoint at which members encrypt the secrets of untrusted clients."""
 
         def authorize(request: _EncryptRequest) -> None:
             self.require_write(request.namespace, parse_path(request.path)[0])

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property, lru_cache, partial
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+from functools import lru_cache, partial
+from typing import Annotated, Any, Generic, TypeVar
 
 import msgspec
 
@@ -17,6 +17,7 @@ from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.broadcast import scatter_gather
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.combiner import UpdateCombiner
+from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import (
     Executor,
@@ -46,9 +47,6 @@ from microos.config._secrets import (
 from microos.config._typed import convert_to_declared
 from microos.errors import RejectedError
 from microos.gossip.members import GossipMember
-
-if TYPE_CHECKING:
-    from microos._cluster.consensus.ask_member.queries import MemberQuery
 
 T = TypeVar("T")
 
@@ -345,8 +343,7 @@ class DeclaredValues:
         )
         self._declared: deque[ConfigValue[Any]] = deque(maxlen=limits.CONFIG_VALUES)
         kernel.calls.serve(CHECK_ENDPOINT, self._serve_validation)
-        if not kernel.settings.client:
-            _ = self._proposals
+        self._proposals = self._create_proposals()
 
     def declare(self, path: str, of: type[T], namespace: str) -> ConfigValue[T]:
         """Return the handle for a path and type."""
@@ -371,12 +368,8 @@ class DeclaredValues:
         deadline = kernel.runtime.clock.now() + timeout + TIMEOUT
         return await self._proposals.query((name, data, timeout), deadline)
 
-    @cached_property
-    def _proposals(self) -> MemberQuery[_Proposal, _Verdict]:
-        """The endpoint at which a member runs `check` for an untrusted client."""
-        from microos._cluster.consensus.ask_member.queries import (
-            MemberQuery,  # Few clients need it.
-        )
+    def _create_proposals(self) -> MemberQuery[_Proposal, _Verdict]:
+        """Create the endpoint at which a member runs `check` for an untrusted client."""
 
         def authorize(proposal: _Proposal) -> None:
             self._kernel.access.require("config.read", document_resource(DEFAULT, proposal[0]))

@@ -358,9 +358,12 @@ class CallDriver:
             if self.handlers.draining:
                 self.handlers.progressed.set()
 
-        data.on_frames, data.drained = partial(self._receive, peer), drained
-        data.on_lost, data.has_calls = on_lost, lambda: bool(peer.waiting)
-        data.start()
+        data.start(
+            on_frames=partial(self._receive, peer),
+            on_drained=drained,
+            on_lost=on_lost,
+            has_calls=lambda: bool(peer.waiting),
+        )
         return peer
 
     def service_of(self, node_id: NodeId) -> str:
