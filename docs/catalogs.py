@@ -20,6 +20,7 @@ from microos._telemetry import process_metrics
 from microos.http._responses import STATUSES, classify
 from microos.metrics import MetricFamily
 from microos.metrics._prometheus import render_cluster
+from microos.metrics._reports import MetricRequest
 from microos.settings import Settings
 from tests.public_api import exports, is_ours, syntax_of
 from tests.sim.scenario import Cluster, run_cluster
@@ -136,7 +137,8 @@ def metrics_catalog() -> str:
         for collect in node._kernel.telemetry.cluster_collectors.values():
             shared.extend(await collect(1.0))
         # The metrics of the scrape itself exist only in its output.
-        scrape = render_cluster(await node.metrics._scrape("scrape", 1.0))
+        reporter = node._features.metric_reporter
+        scrape = render_cluster(await reporter.scrape(MetricRequest("scrape"), 1.0))
         known = {_exported_name(family) for family in (*own, *shared)}
         for name, help, kind, labels in re.findall(
             r"# HELP (microos_\w+) (.*)\n# TYPE \1 (\w+)\n\1\{(.*)\}", scrape

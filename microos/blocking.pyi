@@ -30,7 +30,8 @@ from microos.db._backend import FieldKind
 from microos.db._databases import ServedBy
 from microos.db._session_outbox import Outbox
 from microos.db._table import Page, Record
-from microos.discovery._discovery import Heartbeat, Instance, InstanceChange
+from microos.discovery._discovery import Heartbeat
+from microos.discovery._instance import Instance, InstanceChange
 from microos.discovery._record import Subscription
 from microos.event._delegated import GroupInfo
 from microos.event._machine import Retention

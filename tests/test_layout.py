@@ -10,10 +10,12 @@ from functools import cache
 from graphlib import TopologicalSorter
 from importlib import import_module
 from pathlib import Path
+from typing import TypeGuard
 
 import pytest
 
 from microos._base.exports import INTEGRATIONS
+from tests.public_api import assignments
 
 ROOT = Path(__file__).parent.parent / "microos"
 
@@ -189,3 +191,65 @@ def test_the_kernel_passes_parts_instead_of_callbacks() -> None:
         for signature in signatures:
             annotations = map(ast.unparse, signature)
             assert sum("Callable" in text for text in annotations) <= 5, cls.name
+
+
+# The private attributes that another package uses, by the module that uses them.
+PRIVATE_ACCESSES = {
+    # `InstanceChanges` wraps a `Watch`. Both are `ClosableIterator`s, and these are the hooks of
+    # that protocol, which applications must not see on either.
+    "microos.discovery._discovery": {"_close", "_current", "_next", "_start"},
+    # A lazy node forwards every name without an underscore to the node, so its own attributes
+    # need one.
+    "microos.http._application": {"_opened"},
+    "microos.integrations._frameworks": {"_opened"},
+    "microos.integrations.flask": {"_node"},
+}
+
+
+# Attributes of other libraries' objects, whose names one of our classes happens to use too.
+FOREIGN_ATTRIBUTES = {"_fields", "_replace", "_selector", "_sock"}
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.endswith("_")
+
+
+def is_own_attribute(node: ast.AST) -> TypeGuard[ast.Attribute]:
+    return isinstance(node, ast.Attribute) and ast.unparse(node.value) in ("self", "cls", "super()")
+
+
+def declared_attributes(tree: ast.Module) -> Iterator[str]:
+    """Yield the names of the methods and attributes that a module's classes declare."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ClassDef):
+            yield from (each.name for each in node.body if isinstance(each, Function))
+            yield from (name for name, _ in assignments(node.body))
+        elif is_own_attribute(node) and isinstance(node.ctx, ast.Store):
+            yield node.attr
+
+
+def private_accesses(tree: ast.Module) -> Iterator[str]:
+    """Yield the private attributes that a module uses on objects other than `self`."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and is_private(node.attr) and not is_own_attribute(node):
+            yield node.attr
+
+
+def test_private_attributes_stay_within_their_package() -> None:
+    # This goes by names rather than types, so it misses an attribute whose name the accessing
+    # package also uses for one of its own.
+    trees = {path: ast.parse(path.read_text(encoding="utf-8")) for path in MODULES}
+    owners: dict[str, set[str]] = {}
+    for path, tree in trees.items():
+        for name in declared_attributes(tree):
+            owners.setdefault(name, set()).add(unit(path))
+    for name in FOREIGN_ATTRIBUTES:
+        owners.pop(name, None)
+
+    found: dict[str, set[str]] = {}
+    for path, tree in trees.items():
+        for name in private_accesses(tree):
+            if name in owners and unit(path) not in owners[name]:
+                found.setdefault(module(path), set()).add(name)
+
+    assert found == PRIVATE_ACCESSES, "pass the internal object, or give the operation a name"

@@ -20,7 +20,7 @@ from microos.monitor._findings import Finding
 if TYPE_CHECKING:
     from microos._admin.registry import AdminCaller
     from microos._node.node import Node
-    from microos.discovery._discovery import Instance
+    from microos.discovery._instance import Instance
     from microos.gossip.members import GossipMember
     from microos.metrics._traffic import CallSeries, NodeTraffic, TrafficHistory
     from microos.monitor._checks import CheckResult

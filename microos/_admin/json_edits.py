@@ -20,7 +20,7 @@ from microos._base.codec import encode_in_order
 from microos._node.internals import features_of
 from microos._values import UNTYPED
 from microos._values.tags import PREFIX, UNSET, is_tag, resolve_tags, tag
-from microos.config._config import StoredValue
+from microos.config._edits import StoredValue
 from microos.config._secrets import MASK, is_encrypted, map_secrets, may_contain_secrets
 from microos.errors import RejectedError, UnauthorizedError
 
@@ -42,7 +42,7 @@ async def apply_edits(
     if base_version is None and not isinstance(edited, dict | list):
         return edited, None  # A scalar simply replaces the stored value.
     try:
-        versions = node.config._stored_history(path)
+        versions = features_of(node).config_edits.stored_history(path)
     except UnauthorizedError:
         return edited, None
     latest = max(versions, default=None)

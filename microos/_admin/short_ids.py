@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from microos._node.internals import features_of
 from microos.errors import NoQuorumError, RejectedError
 
 if TYPE_CHECKING:
@@ -67,12 +68,14 @@ async def _find_nodes(node: Node, prefix: str, timeout: float) -> list[str]:
         return []  # A name takes precedence over an ID.
     ids = list(names)
     with suppress(NoQuorumError):
-        ids += [owner.node_id for owner in node.kv._ring().holdings]
+        ids += [owner.node_id for owner in features_of(node).kernel.ring.current()[0].holdings]
     return [each for each in ids if each.startswith(prefix)]
 
 
 async def _find_traces(node: Node, prefix: str, timeout: float) -> list[str]:
-    return await node.traces._ids_with_prefix(prefix, timeout)
+    from microos.trace._traces import ids_with_prefix
+
+    return await ids_with_prefix(node.traces, prefix, timeout)
 
 
 NODE_ID = ShortId("node", _find_nodes)

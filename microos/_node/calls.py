@@ -27,7 +27,7 @@ from microos._execution.scheduler import Scheduler, TaskScheduler
 from microos._values import Codec, codec_of
 from microos.discovery._discovery import Discovery
 from microos.router._middleware import filter_middleware
-from microos.router._router import Router
+from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
 
 T = TypeVar("T")
@@ -40,12 +40,12 @@ class CallStarter:
         self,
         kernel: Kernel,
         discovery: Discovery,
-        router: Router,
+        routing: Routing,
         middleware: Sequence[Callable[..., Any]],
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
-        self._router = router
+        self._routing = routing
         self._has_middleware = bool(
             filter_middleware("call", middleware) or filter_middleware("attempt", middleware)
         )
@@ -94,8 +94,8 @@ class CallStarter:
         yields = "yields" in (self._discovery.schema(service, function) or {})
         contract = JsonContract(endpoint, idempotent, yields, keywords=dict(keywords or {}))
         if not yields:
-            return self._router._call(contract, arguments, timeout=timeout, only=only)
-        call = partial(self._router._call, contract, arguments, timeout=stream_timeout, only=only)
+            return self._routing.call(contract, arguments, timeout=timeout, only=only)
+        call = partial(self._routing.call, contract, arguments, timeout=stream_timeout, only=only)
         scheduler = self._kernel.calls.scheduler
         return self._stream(scheduler, endpoint, codec_of(bytes, endpoint), call)
 
@@ -114,7 +114,7 @@ class CallStarter:
         scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
 
         def route(*call: Any, streams: CallerStreams) -> Coroutine[Any, Any, Any]:
-            return self._router._call_on(path, *call, timeout, key, only, streams)
+            return self._routing.call_on(path, *call, timeout, key, only, streams)
 
         call: Callable[..., Any] = route
         if stream is not None:
@@ -138,7 +138,7 @@ class CallStarter:
         key: str | None,
         only: InstanceSelector | None,
     ) -> Any:
-        run, call = self._kernel.paths.run, self._router._call_on
+        run, call = self._kernel.paths.run, self._routing.call_on
         if self._has_middleware:
             return await run(call, contract, arguments, timeout, key, only, None, needs_loop=True)
         body = contract.encode(arguments)

@@ -14,17 +14,24 @@ from microos._node.node_service import node_service
 from microos.auth._auth import Auth
 from microos.auth._driver import AuthDriver
 from microos.config._config import Config
+from microos.config._edits import ConfigEdits
+from microos.config._resolver import ConfigResolver
+from microos.config._value import DeclaredValues
 from microos.db._databases import Databases
+from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.event._events import Events
 from microos.event._group_machine import GroupMachine
+from microos.event._parts import EventParts
 from microos.event._transient import MessageBus
+from microos.kv._buckets import Buckets
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
 from microos.kv._engine_bucket import BucketEngines
 from microos.kv._gateway import StoreGateway
 from microos.kv._kv import Kv
 from microos.kv._losses import DataLossReporter
+from microos.log._levels import LevelOverrides
 from microos.log._logs import Logs
 from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
@@ -40,10 +47,13 @@ from microos.monitor._reports import HealthReports
 from microos.monitor._snapshot import HealthSources
 from microos.router._router import Router
 from microos.router._routes import Routes
+from microos.router._routing import Routing
 from microos.service._host import ServiceHost
 from microos.service._service import Service
+from microos.sync._ages import LeaseAges
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
+from microos.sync._machine import LockMachine
 from microos.task._cron import schedule_tasks
 from microos.task._delayed_events import DelayedEvents
 from microos.task._inspector import TaskInspector
@@ -78,9 +88,15 @@ class Features:
     # The parts behind them that `Node`, its startup and the admin operations need.
     kernel: Kernel
     auth_driver: AuthDriver
+    buckets: Buckets
     calls: CallStarter
+    catalog: ServiceCatalog
+    config_edits: ConfigEdits
+    event_parts: EventParts
     health_reports: HealthReports
     host: ServiceHost
+    lease_ages: LeaseAges
+    log_levels: LevelOverrides
     messages: MessageBus
     metric_reporter: MetricReporter
     task_inspector: TaskInspector
@@ -103,8 +119,9 @@ def build_features(
     names = [service.name for service in services]
 
     # Outgoing calls.
-    discovery = Discovery(kernel)
-    router = Router(
+    catalog = ServiceCatalog(kernel)
+    discovery = Discovery(kernel, catalog)
+    routing = Routing(
         kernel,
         discovery,
         middleware=middleware,
@@ -112,14 +129,20 @@ def build_features(
         zone=settings.ring.zone,
         adapter=front_ends.application,
     )
-    calls = CallStarter(kernel, discovery, router, middleware)
+    router = Router(routing)
+    calls = CallStarter(kernel, discovery, routing, middleware)
 
     # Config, locks and accounts, which live in the Raft log. Documents are scoped by the
     # configured name, because none would match the random suffix of a client's runtime name.
     scopes = [*names, settings.name] if settings.name else names
-    config = Config(kernel, kernel.name, scopes, front_ends.application.run_function)
-    routes = Routes(kernel, router, config)
-    sync = Sync(kernel, settings.sync, kernel.name)
+    resolver = ConfigResolver(kernel, kernel.name, scopes)
+    values = DeclaredValues(kernel, resolver, front_ends.application.run_function)
+    config = Config(kernel, resolver, values)
+    config_edits = ConfigEdits(kernel, resolver, values)
+    routes = Routes(kernel, routing, config)
+    locks = LockMachine()
+    lease_ages = LeaseAges(kernel, locks)
+    sync = Sync(kernel, settings.sync, kernel.name, locks, lease_ages)
     leader_tasks = LeaderTasks(kernel, sync)
     auth_driver = AuthDriver(kernel, settings.auth, kernel.name, names)
     auth = Auth(kernel, auth_driver)
@@ -128,7 +151,7 @@ def build_features(
     checks = CheckRunner(kernel, kernel.name)
     own_services = [*services, node_service(kernel, discovery)]
     host = ServiceHost(
-        kernel, discovery, checks, leader_tasks, front_ends, middleware, own_services
+        kernel, discovery, catalog, checks, leader_tasks, front_ends, middleware, own_services
     )
 
     # Buckets, which live in the ring, in the Raft log or on an external engine.
@@ -138,64 +161,64 @@ def build_features(
         engines = BucketEngines(kernel, ring_store)
     durable_store = DurableStore(kernel, engines.require_embedded if engines else do_nothing)
     losses = DataLossReporter(kernel, ring_store)
-    kv = Kv(kernel, ring_store, durable_store, losses.machine, settings.kv.timeout, engines)
+    buckets = Buckets(kernel, ring_store, durable_store, settings.kv.timeout, engines)
+    kv = Kv(kernel, buckets, losses.machine)
     if settings.ring.participate:
         StoreGateway(kernel, ring_store, durable_store).serve()
 
     # Messages, events and tasks. A delayed event waits in the task store, and a task travels as an
     # event to a consumer group, so the last two share the store and the groups.
-    messages = MessageBus(kernel, discovery, host.message_subscribers())
+    messages = MessageBus(kernel, catalog, host.message_subscribers())
     groups = GroupMachine()
     task_store = TaskStore(kernel, groups)
-    events = Events(
-        kernel,
-        messages,
-        groups,
-        DelayedEvents(kernel, task_store),
-        name=kernel.name,
-        origin=kernel.local.service or kernel.name,
-    )
+    origin = kernel.local.service or kernel.name
+    event_parts = EventParts(kernel, messages, groups, name=kernel.name, origin=origin)
+    events = Events(kernel, event_parts, DelayedEvents(kernel, task_store))
     tasks = Tasks(kernel, task_store)
-    task_inspector = TaskInspector(task_store, sync._machine, discovery)
+    task_inspector = TaskInspector(task_store, locks, discovery)
     if not settings.client:
-        TaskScheduler(task_store, events).start()
+        TaskScheduler(task_store, event_parts).start()
     for declared, subscriber in host.event_subscribers():
-        events._add_consumer(declared, subscriber)
+        event_parts.add_consumer(declared, subscriber)
     for declared, subscriber in host.task_functions():
-        worker = TaskWorker(task_store, events._consumer_groups, declared, subscriber)
-        events._consumer_groups.add(worker)
+        worker = TaskWorker(task_store, event_parts.consumer_groups, declared, subscriber)
+        event_parts.consumer_groups.add(worker)
     leader_tasks.add(schedule_tasks(task_inspector, host.schedules()))
 
     db = Databases(
         kernel,
         discovery,
-        router,
+        routing,
         config,
         events,
+        event_parts.writer,
         leader_tasks,
         name=kernel.name,
         offer=host.serve_builtin,
     )
 
     # Telemetry.
-    metric_reporter = MetricReporter(kernel, kv, names)
+    metric_reporter = MetricReporter(kernel, buckets, names)
     metrics = Metrics(kernel, metric_reporter)
     primary_service = names[0] if names else ""
-    traces = Traces(kernel, kv, settings.trace, kernel.name, primary_service, exporters)
-    logs = Logs(kernel, kernel.name, discovery, config)
-    history = History(kernel, kv, discovery)
+    traces = Traces(kernel, buckets, settings.trace, kernel.name, primary_service, exporters)
+    log_levels = LevelOverrides(config, kernel.runtime.clock)
+    logs = Logs(kernel, kernel.name, discovery, log_levels)
+    history = History(kernel, buckets, catalog)
 
     # Health, which comes last because it reads most of the other features.
-    inventory = Inventory(kernel, discovery)
-    health_reports = HealthReports(kernel, discovery, inventory, checks, router, kv)
+    inventory = Inventory(kernel, catalog)
+    health_reports = HealthReports(kernel, discovery, inventory, checks, routing, kv)
     sources = HealthSources(
         kernel=kernel,
         auth=auth,
+        buckets=buckets,
         discovery=discovery,
-        events=events,
+        events=event_parts,
         history=history,
         inventory=inventory,
         kv=kv,
+        lease_ages=lease_ages,
         reports=health_reports,
         sync=sync,
         task_inspector=task_inspector,
@@ -206,7 +229,7 @@ def build_features(
     if settings.event.platform and settings.client:
         ClientEventSender(kernel).start()
     elif settings.event.platform:
-        PlatformEvents(kernel, events, kernel.name).start()
+        PlatformEvents(kernel, event_parts.writer, kernel.name).start()
 
     return Features(
         auth=auth,
@@ -226,9 +249,15 @@ def build_features(
         traces=traces,
         kernel=kernel,
         auth_driver=auth_driver,
+        buckets=buckets,
         calls=calls,
+        catalog=catalog,
+        config_edits=config_edits,
+        event_parts=event_parts,
         health_reports=health_reports,
         host=host,
+        lease_ages=lease_ages,
+        log_levels=log_levels,
         messages=messages,
         metric_reporter=metric_reporter,
         task_inspector=task_inspector,

@@ -438,12 +438,12 @@ class Node(NodeHandle):
             has_consumers = False  # The caller is a lifespan hook, which the consumers wait for.
         with clock.timeout_at(deadline):
             if has_consumers:
-                await self.events._consumer_groups.wait_joined()
+                await self._features.event_parts.consumer_groups.wait_joined()
             await self._kernel.readiness.has_data.wait()
             await self._features.auth_driver.own_token.has_tried.wait()
             if self._features.host.has_message_subscribers:
                 await self._features.messages.wait_handlers_known()
-        if has_consumers and (waiting := self.events._consumer_groups.waiting()):
+        if has_consumers and (waiting := self._features.event_parts.consumer_groups.waiting()):
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "
                 "consumer group; increase the timeout, or check the log for warnings"
@@ -521,7 +521,7 @@ class Node(NodeHandle):
         require_seconds("timeout", timeout)
         self._kernel.access.require_scope("backup", ADMIN)
         log = self._event_log()
-        buckets = self.kv._durable.declared
+        buckets = self._features.buckets.durable.declared
         return await backup(
             self._kernel, log if events else None, buckets, stale=stale, timeout=timeout
         )
@@ -561,7 +561,7 @@ class Node(NodeHandle):
         )
 
     def _event_log(self) -> EventLog:
-        log = self.events._log
+        log = self._features.event_parts.log
         if log is None:
             raise RejectedError(
                 f"node {self.name!r} runs in client mode and stores no data; use a cluster member "

@@ -496,19 +496,20 @@ class acting_as:
                 "an acting_as() context manager cannot be reused; call acting_as(identity) again "
                 "for each `with` block"
             )
-        # Store this object in the context variable rather than the identity itself, so that `_end`
-        # also takes effect in copied contexts.
+        # Store this object in the context variable rather than the identity itself, so that
+        # `end_acting` also takes effect in copied contexts.
         self._token = _acting.set(None if self._identity is None else self)
 
     def __exit__(self, *_: object) -> None:
-        self._end()
+        end_acting(self)
         # The `with` block may exit in a different context, for example in FastAPI's thread pool.
         with suppress(ValueError):
             _acting.reset(self._token)
 
-    def _end(self) -> None:
-        """Clear the identity in every context that has inherited it."""
-        self._identity = None
+
+def end_acting(block: acting_as) -> None:
+    """Clear a block's identity in every context that has inherited it."""
+    block._identity = None
 
 
 _acting: ContextVar[acting_as | None] = ContextVar("microos_user", default=None)

@@ -410,7 +410,7 @@ def _as_open_node(node: Node) -> Iterator[None]:
     current.register_node(for_application)
     process_registry.node_sources.append(metrics)
     recorders.append(recorder)
-    features.kernel.tasks.spawn(node.logs._levels.run)
+    features.kernel.tasks.spawn(features.log_levels.run)
     try:
         with features.metric_reporter.reporting_process():
             yield

@@ -152,6 +152,11 @@ class SpanDurations(Histogram):
         recent = _bounded(labels, self._recent)
         self._recent.setdefault(recent, Distribution(factor=FACTOR)).merge(found)
 
+    @property
+    def has_series(self) -> bool:
+        """Whether there is anything to `prune`."""
+        return bool(self._series)
+
     def prune(self, is_obsolete: Callable[[Labels], bool]) -> None:
         """Delete the series that will never change again, to make room for new ones."""
         with self._locked(LOCK_TIMEOUT):

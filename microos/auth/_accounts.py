@@ -113,11 +113,6 @@ class Accounts(Handle):
         self._driver.require_readable("account.list", ACCOUNT_READ)
         return without_secret(self._stored(name))
 
-    @any_thread
-    def _get(self, name: str) -> Account:
-        """Like `get`, for operations that have a scope of their own, such as `policy.explain`."""
-        return self.get(name) if self._is_untrusted else without_secret(self._stored(name))
-
     def _stored(self, name: str) -> StoredAccount:
         account = self._machine.accounts.get(require_name(name))
         if account is None:
@@ -387,3 +382,8 @@ def check_redirect(url: str) -> None:
 def is_administrator(account: StoredAccount) -> bool:
     """Return whether this account can authenticate and then change the policy."""
     return ADMIN in account.scopes and bool(account.secret) and not account.is_disabled
+
+
+def read_account(accounts: Accounts, name: str) -> Account:
+    """Like `Accounts.get`, for operations with a scope of their own, such as `policy.explain`."""
+    return accounts.get(name) if accounts._is_untrusted else without_secret(accounts._stored(name))

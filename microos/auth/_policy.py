@@ -16,7 +16,7 @@ from microos._security.access import (
     check_resource,
     check_scope_name,
 )
-from microos.auth._accounts import Accounts, is_administrator
+from microos.auth._accounts import Accounts, is_administrator, read_account
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
 from microos.auth._messages import AddRule, AuthCommandApplied, RemoveRule, SetPolicyMode
@@ -176,7 +176,7 @@ class AccessPolicy(Handle):
             ConflictError: If `account` doesn't exist (`absent`).
         """
         self._access.require_scope("policy.explain", "microos:policy:read")
-        scopes = frozenset(self._accounts._get(account).scopes) if account else None
+        scopes = frozenset(read_account(self._accounts, account).scopes) if account else None
         if scope is not None and (scopes is None or scope not in scopes):
             return Decision(False, f"the endpoint requires the scope {scope!r}")
         return self._access.policy.decide(resource, source, scopes, scope=scope)

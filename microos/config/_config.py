@@ -11,7 +11,6 @@ environment variables and overrides (`_resolver.py`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 from math import inf
@@ -23,18 +22,17 @@ from microos._base.arguments import require_seconds
 from microos._base.hlc import to_unix_time
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import (
-    Executor,
     Handle,
     any_thread,
     in_caller,
     in_node,
     in_node_now,
-    run_inline,
 )
 from microos._execution.watch import Watch
 from microos._security.audit import AuditRecord
-from microos._values import UNTYPED, storage_codec_of
+from microos._values import storage_codec_of
 from microos.config._documents import TIMEOUT
+from microos.config._edits import encode_value
 from microos.config._layers import (
     ConfigSource,
 )
@@ -53,10 +51,6 @@ CHECK_TIMEOUT = 1.0
 
 RENEWAL_POLL_INTERVAL = 0.05
 """Seconds between attempts at a linearizable read while an untrusted client renews its token."""
-
-
-class StoredValue(bytes):
-    """A value in its stored representation, which is written without being encoded again."""
 
 
 class ConfigItem(msgspec.Struct, frozen=True):
@@ -132,19 +126,13 @@ class Config(Handle):
         {'new_checkout': True}
     """
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        name: str,
-        services: Sequence[str] = (),
-        executor: Executor = run_inline,
-    ) -> None:
+    def __init__(self, kernel: Kernel, resolver: ConfigResolver, values: DeclaredValues) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._resolver = ConfigResolver(kernel, name, services)
+        self._resolver = resolver
         self._cluster = self._resolver.cluster
         self._machine = self._cluster.machine
-        self._values = DeclaredValues(kernel, self._resolver, executor)
+        self._values = values
 
     # Reads.
 
@@ -285,42 +273,12 @@ class Config(Handle):
             TypeError: If the value can't be encoded.
         """
         require_seconds("timeout", timeout)
-        return await in_node(self._check(name, _encode_value(name, value), timeout))
+        return await in_node(self._check(name, encode_value(name, value), timeout))
 
     async def _check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigErrorDetail, ...]:
         # Validation errors can quote the stored values that the document is merged with.
         self._cluster.require_read(DEFAULT, document_name(name))
         return (await self._values.check(name, data, timeout))[0]
-
-    async def _check_write(
-        self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
-    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
-        """Return the validation errors that `set` would cause, and the nodes that didn't respond.
-
-        Pre-existing errors in unrelated fields are omitted so that they don't block this change. If
-        `set` would fail against the local replica, this method raises the exception that `set`
-        would raise.
-        """
-        data = _encode_value(path, value)
-        self._cluster.require_write(DEFAULT, parse_path(path)[0])
-        command = await self._cluster.build_command(
-            path, data, DEFAULT, if_version, "", secret, self._clock.now() + timeout
-        )
-        current = self._cluster.machine.get(DEFAULT, command.name)
-        proposed = self._cluster.machine.preview(command)
-        assert proposed is not None
-        errors, missing = await self._values.check(command.name, proposed, timeout / 2)
-        if not errors:
-            return (), missing
-        document = current.document if current else _encode_value(path, {})
-        existing, _ = await self._values.check(command.name, document, timeout / 2)
-        changed = [command.name.partition("@")[0], *path.split(".")[1:]]
-
-        def overlaps(error: ConfigErrorDetail) -> bool:
-            fields = error.path.partition("[")[0].split(".")
-            return all(a == b for a, b in zip(fields, changed, strict=False))
-
-        return tuple(error for error in errors if error not in existing or overlaps(error)), missing
 
     # Writes to cluster-wide documents.
 
@@ -365,7 +323,7 @@ class Config(Handle):
             >>> await node.config.set("orders.limit", 500, reason="Black Friday")
             2
         """
-        data = _encode_value(path, value)
+        data = encode_value(path, value)
         return await in_node(
             self._cluster.write(
                 path, data, namespace, timeout, if_version=if_version, reason=reason, secret=secret
@@ -428,17 +386,6 @@ class Config(Handle):
             )
             for item in reversed(self._machine.history(namespace, name))
         )
-
-    def _stored_history(self, path: str) -> dict[int, Any]:
-        """Return the stored representation of `path` in each retained version, oldest first."""
-        name = parse_path(path)[0]
-        self._cluster.require_read(DEFAULT, name)
-        return {
-            item.version: self._cluster.plain_at(
-                path, DEFAULT, [item.document] if item.document else [], "encrypted"
-            )
-            for item in self._machine.history(DEFAULT, name)
-        }
 
     async def rollback(
         self,
@@ -530,7 +477,7 @@ class Config(Handle):
             TypeError: If the value can't be encoded.
         """
         parse_path(path)
-        in_node_now(partial(self._resolver.override, path, _encode_value(path, value)))
+        in_node_now(partial(self._resolver.override, path, encode_value(path, value)))
 
     def clear_override(self, path: str) -> None:
         """Remove an override, if there is one.
@@ -556,9 +503,3 @@ class Config(Handle):
             )
             for source, documents in self._resolver.layers(name)
         )
-
-
-def _encode_value(path: str, value: Any) -> bytes:
-    if isinstance(value, StoredValue):
-        return bytes(value)
-    return UNTYPED.encode(value, f"config {path!r}", "document")

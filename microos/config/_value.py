@@ -239,26 +239,7 @@ class ConfigValue(Handle, Generic[T]):
     ) -> T:
         self._cluster.require_write(self._namespace, document_name(self._path))
         self._cluster.require_read(self._namespace, document_name(self._path))
-        return await self._update(change, timeout, run)
-
-    async def _update(
-        self, change: Callable[[T], T], timeout: float, run: Executor = run_inline
-    ) -> T:
-        """Like `update`, but without authorization, for the changes that microos itself makes."""
-        results: list[T] = []
-
-        def apply_change(before: _ValueSnapshot) -> _ValueSnapshot:
-            stored = msgspec.msgpack.decode(before.data)
-            value = self._typed(stored)
-            old = msgspec.msgpack.decode(self._encoded(value))
-            results.append(change(value))
-            new = msgspec.msgpack.decode(self._encoded(results[-1]))
-            return _ValueSnapshot(encode_in_order(apply_changes(stored, old, new)), before.version)
-
-        target = _ValueUpdateTarget(self._kernel, self._resolver, self._path, self._namespace)
-        key = (self._namespace, self._path)
-        await self._updates.update(key, target, apply_change, timeout, run=run)
-        return results[-1]
+        return await update_unchecked(self, change, timeout, run)
 
     @any_thread
     def watch(self) -> Watch[T]:
@@ -424,3 +405,23 @@ class DeclaredValues:
                 error = await self._executor(partial(declared._validation_error, plain))
                 found += [error] if error else []
         return encode(found)
+
+
+async def update_unchecked(
+    handle: ConfigValue[T], change: Callable[[T], T], timeout: float, run: Executor = run_inline
+) -> T:
+    """Like `ConfigValue.update`, but without authorization, for microos's own changes."""
+    results: list[T] = []
+
+    def apply_change(before: _ValueSnapshot) -> _ValueSnapshot:
+        stored = msgspec.msgpack.decode(before.data)
+        value = handle._typed(stored)
+        old = msgspec.msgpack.decode(handle._encoded(value))
+        results.append(change(value))
+        new = msgspec.msgpack.decode(handle._encoded(results[-1]))
+        return _ValueSnapshot(encode_in_order(apply_changes(stored, old, new)), before.version)
+
+    target = _ValueUpdateTarget(handle._kernel, handle._resolver, handle._path, handle._namespace)
+    key = (handle._namespace, handle._path)
+    await handle._updates.update(key, target, apply_change, timeout, run=run)
+    return results[-1]

@@ -30,7 +30,8 @@ from microos.db._table import Table
 from microos.discovery._discovery import Discovery
 from microos.errors import MicroosError, NoMemberError, RejectedError
 from microos.event._events import Events
-from microos.router._router import Router
+from microos.event._writer import EventWriter
+from microos.router._routing import Routing
 from microos.service._service import Service
 from microos.sync._leader_task import LeaderTasks
 
@@ -100,9 +101,10 @@ class Databases(Handle):
         self,
         kernel: Kernel,
         discovery: Discovery,
-        router: Router,
+        routing: Routing,
         config: Config,
         events: Events,
+        writer: EventWriter,
         leader_tasks: LeaderTasks,
         *,
         name: str,
@@ -112,9 +114,10 @@ class Databases(Handle):
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._discovery = discovery
-        self._router = router
+        self._routing = routing
         self._config = config
         self._events = events
+        self._writer = writer
         self._name = name
         self._offer = offer
         self._leader_tasks = leader_tasks
@@ -156,8 +159,8 @@ class Databases(Handle):
         # a user's request. Admin operations retain their caller's identity.
         acting = acting_as(None) if actor.get() is None else nullcontext()
         known_by = self._clock.now() + DISCOVERY_TIMEOUT
-        call = (self._router._call_on, endpoint, arguments, timeout, None, None, None)
-        needs_loop = self._router._caller.has_middleware
+        call = (self._routing.call_on, endpoint, arguments, timeout, None, None, None)
+        needs_loop = self._routing.has_middleware
         try:
             with acting:
                 while True:
@@ -243,7 +246,7 @@ class Databases(Handle):
             url=url,
             threads=threads,
         )
-        service = build_database_service(served, self._events)
+        service = build_database_service(served, self._writer)
         try:
             await served.start()
         except (MicroosError, ValueError, ImportError):
@@ -283,7 +286,7 @@ class Databases(Handle):
         # Importing SQLAlchemy and a driver takes a while, so keep it off the event loop.
         module = await kernel.runtime.work(partial(import_module, "microos.db._outbox_table"))
         store = await kernel.runtime.work(partial(module.ApplicationOutbox, kernel, engine, table))
-        task = store.leader_task(self._events)
+        task = store.leader_task(self._writer)
         with acting_as(None):
             kernel.access.require("lock.write", task.election)
         try:

@@ -31,9 +31,8 @@ from microos._base.hashing import u64
 from microos.db._backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
 from microos.db._messages import TableDefinition
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError, UncertainError
-from microos.event._events import Events
 from microos.event._record import EventRecord, decode_record
-from microos.event._writer import TIMEOUT
+from microos.event._writer import TIMEOUT, EventWriter
 
 SCHEMA = TableDefinition("microos_outbox", {"topic": "text"})
 
@@ -69,7 +68,7 @@ class OutboxStore(Protocol):
         """Delete rows whose events have been published."""
 
 
-async def relay(store: OutboxStore, events: Events, clock: Clock) -> None:
+async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
     """Move events from an outbox to the event log, until cancelled.
 
     Raises:
@@ -79,7 +78,7 @@ async def relay(store: OutboxStore, events: Events, clock: Clock) -> None:
 
     async def publish(rows: Sequence[OutboxRow]) -> None:
         records = [replace(decode_record(row.record), id=row.id) for row in rows]
-        await events._append(records[0].topic, records, TIMEOUT, is_relayed=True)
+        await writer.append(records[0].topic, records, TIMEOUT, is_relayed=True)
 
     rejected: dict[str, MicroosError] = {}
     retry_at, report_at = clock.now(), clock.now() + REPORT_INTERVAL

@@ -21,7 +21,7 @@ from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
 from microos.db._sql_connections import SQLConnections, sa
 from microos.db._workers import DatabaseThreadPool
 from microos.errors import MicroosError, RejectedError, UnavailableError
-from microos.event._events import Events
+from microos.event._writer import EventWriter
 from microos.sync._leader_task import LeaderTask
 
 T = TypeVar("T")
@@ -93,12 +93,12 @@ class ApplicationOutbox:
         parts = (machine, url.username, url.host, url.port, url.database, self._table.fullname)
         return repr((*parts, sorted(url.query.items())))
 
-    def leader_task(self, events: Events) -> LeaderTask:
+    def leader_task(self, writer: EventWriter) -> LeaderTask:
         """Return the relay. A node that can't use the table leaves the election to the others."""
 
         def run() -> Awaitable[None]:
             # Don't inherit the identity or the trace of whoever opened the outbox.
-            return in_context(activity_context(), relay(self, events, self._clock))
+            return in_context(activity_context(), relay(self, writer, self._clock))
 
         service = self._kernel.local.service
         return LeaderTask(service, self.name, run, wait_until_able=self._wait_until_usable)

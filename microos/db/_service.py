@@ -34,7 +34,7 @@ from microos._cluster.statistics import QueueStatistics
 from microos._security.access import ADMIN_READ, actor
 from microos._telemetry.log_record import safe_str
 from microos.config._config import Config
-from microos.config._value import ConfigValue
+from microos.config._value import ConfigValue, update_unchecked
 from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database, WriteRequest
 from microos.db._messages import Data, Id, SearchRequest, SearchResponse, TableDefinition, WriteMode
@@ -50,9 +50,9 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.event._events import Events
 from microos.event._record import EventRecord
 from microos.event._topic import check_publishable, require_write
+from microos.event._writer import EventWriter
 from microos.service._service import Service
 
 R = TypeVar("R")
@@ -289,7 +289,7 @@ class ServedDatabase:
         """Return whether any node has called `announce_outbox`. This does no I/O."""
         return any("outbox" in each.labels for each in self._discovery.instances(self.service))
 
-    async def run_outbox(self, events: Events) -> None:
+    async def run_outbox(self, writer: EventWriter) -> None:
         """Relay the outbox. During a database outage, resign only if another node can take over.
 
         A failed leader task backs off for up to a minute, which would delay event publishing after
@@ -299,7 +299,7 @@ class ServedDatabase:
         while True:
             try:
                 await outbox.wait_until_created(self.is_outbox_announced, clock)
-                await relay(outbox, events, clock)
+                await relay(outbox, writer, clock)
             except UnavailableError as error:
                 if error.reason != "connection_lost" or any(
                     each.node != self._kernel.node_id and each.health != "critical"
@@ -369,7 +369,7 @@ class ServedDatabase:
             return {**known, self.name: DatabaseAssignment(id, self._node)}
 
         try:
-            await self._assignments._update(change, CLAIM_TIMEOUT)
+            await update_unchecked(self._assignments, change, CLAIM_TIMEOUT)
         except UnauthorizedError as error:
             raise UnauthorizedError(
                 f"node {self._node!r} is not authorized to register the database {self.name!r}; "
@@ -404,11 +404,11 @@ def _is_internal(table: str) -> bool:
     return table.lower().startswith("microos_")
 
 
-def build_database_service(served: ServedDatabase, events: Events) -> Service:
+def build_database_service(served: ServedDatabase, writer: EventWriter) -> Service:
     """Build the RPC service that table handles send their requests to.
 
     Args:
-        events: The event log to which the service's leader task relays the outbox
+        writer: Publishes the events that the service's leader task relays from the outbox
             (`db/_outbox.py`).
     """
     # The endpoints are marked `internal` because their schemas would bloat the node's member
@@ -510,6 +510,6 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
 
     @service.leader_task
     async def outbox() -> None:
-        await served.run_outbox(events)
+        await served.run_outbox(writer)
 
     return service

@@ -16,7 +16,7 @@ from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._execution.portal.proxy import handle_of
 from microos.event._events import Events
-from microos.event._topic_handle import Topic
+from microos.event._topic_handle import Topic, outbox_record
 
 if TYPE_CHECKING:  # These tell SQLAlchemy's classes apart without importing them.
 
@@ -124,7 +124,7 @@ class Outbox:
         id = self._entropy(16).hex()
 
         def make_row() -> dict[str, Any]:
-            record = found._outbox_record(value, key, id, metadata or {}, content_type)
+            record = outbox_record(found, value, key, id, metadata or {}, content_type)
             return {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
 
         if not iscoroutinefunction(session.commit):

@@ -31,6 +31,7 @@ from microos.errors import LimitError, RejectedError
 from microos.event._events import Events
 from microos.event._record import EventRecord
 from microos.event._topic import check_publishable
+from microos.event._topic_handle import outbox_record
 from microos.kv._iterators import Scan
 
 T = TypeVar("T")
@@ -393,7 +394,7 @@ class Table(Handle, Generic[T]):
 
     def _event(self, topic: str, value: Any, id: str) -> EventRecord:
         check_publishable(topic)
-        return self._events.topic(topic)._outbox_record(value, id, "", {}, "")
+        return outbox_record(self._events.topic(topic), value, id, "", {}, "")
 
     # Encoding.
 

@@ -9,14 +9,10 @@ subscribers (`event/_transient.py`) and at least once to each consumer group
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Mapping
 from itertools import accumulate
 from math import inf
 from typing import Any, TypeVar, overload
-
-import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
@@ -24,36 +20,28 @@ from microos._base.exceptions import MultiStepChange
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle, any_thread
 from microos._values import UNTYPED
-from microos.errors import RejectedError, UnavailableError
+from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
-from microos.event._consumer import DeadLetter
-from microos.event._delegated import DelegatedOperations, GroupInfo
-from microos.event._failures import EventFailures
+from microos.event._delegated import GroupInfo
 from microos.event._group_machine import DeleteGroup, FailingAction, GroupMachine
-from microos.event._lag import LagMeter
-from microos.event._log import EventLog
 from microos.event._machine import Retention, SetRetention
-from microos.event._publisher import EventPublisher
-from microos.event._reader import PageIterator, StoreReads
+from microos.event._parts import EventParts
+from microos.event._reader import PageIterator
 from microos.event._record import (
     Event,
     FailedEvent,
     decode_event,
 )
-from microos.event._remote import RemoteLog
-from microos.event._store import EventBroker, EventPage, EventStore
-from microos.event._subscriber import ConsumerGroups, GroupConsumer
+from microos.event._store import EventPage
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
-    DurableSubscription,
     check_patterns,
     check_topic,
     is_broker_topic,
     require_read,
 )
 from microos.event._topic_handle import DelayStore, Topic
-from microos.event._transient import MessageBus, MessageSubscriber
-from microos.event._writer import TIMEOUT, EventWriter
+from microos.event._writer import TIMEOUT
 
 T = TypeVar("T")
 
@@ -75,54 +63,15 @@ class Events(Handle):
         [('order.placed', 995)]
     """
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        messages: MessageBus,
-        groups: GroupMachine,
-        delays: DelayStore,
-        *,
-        name: str,
-        origin: str,
-    ) -> None:
-        """`origin` labels published events with the service name, or else the node name."""
-        self._delays = delays
+    def __init__(self, kernel: Kernel, parts: EventParts, delays: DelayStore) -> None:
         self._kernel = kernel
         self._access = kernel.access
-        self._clock = kernel.runtime.clock
-        self._log = None if kernel.settings.client else EventLog(kernel)
-        self._store: EventStore = self._log or RemoteLog(kernel, EventPublisher(kernel))
-        self._broker = _open_broker(kernel)
-        self._writer = EventWriter(kernel, self._store, self._broker, messages, origin)
-        self._append, self._record = self._writer.append, self._writer.record
-        self._reads = StoreReads(kernel, self._store, self._broker)
-        self._consumer_groups = ConsumerGroups(
-            kernel, groups, self._store, name, self._publish_dead_letter
-        )
-        if self._log is not None:
-            self._log.on_expired(self._consumer_groups.expired)
-        self._delegated = DelegatedOperations(
-            kernel,
-            self._store,
-            self._broker,
-            self._consumer_groups.machine,
-            self._publish_dead_letter,
-            self._all_groups,
-        )
-        self._name = name
-        self._lag = LagMeter(self._consumer_groups.machine, self._reads, self._broker)
-        scan = partial(PageIterator, self._reads)
-        self._failures = EventFailures(
-            kernel, self._store, self._broker, groups, name, self._append, scan
-        )
-        if not kernel.settings.client:
-            kernel.telemetry.add_cluster_metrics("consumer_lag", self._lag.collect)
-
-    def _add_consumer(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
-        consumer = GroupConsumer(self._consumer_groups, declared, subscriber)
-        self._consumer_groups.add(consumer)
-        if self._broker is not None and any(map(is_broker_topic, declared.patterns)):
-            self._consumer_groups.add(self._broker.consumer(consumer))
+        self._parts = parts
+        self._store = parts.store
+        self._broker = parts.broker
+        self._reads = parts.reads
+        self._failures = parts.failures
+        self._delays = delays
 
     @overload
     def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
@@ -141,15 +90,7 @@ class Events(Handle):
             ValueError: If `topic` is not a valid name or pattern.
         """
         check_patterns([topic])
-        return Topic(topic, type, self._writer, self._reads, self._delays)
-
-    # Publishing.
-
-    async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
-        """Publish a dead letter, and return its position, or 0 if the event has expired."""
-        if self._kernel.local.is_untrusted:
-            return await self._delegated.publish_dead_letter(group, letter)
-        return await self._writer.append_dead_letter(letter.record(group))
+        return Topic(topic, type, self._parts.writer, self._reads, self._delays)
 
     # Failing events and dead letters.
 
@@ -175,7 +116,7 @@ class Events(Handle):
             UnauthorizedError: If the caller isn't allowed to read the group's topics.
             UnavailableError: If the timeout expires or the event store is unreachable.
         """
-        with self._read_timeout("failing", timeout):
+        with self._parts.read_timeout("failing", timeout):
             return await self._failures.find(group, limit, is_dead=False)
 
     async def dead_letters(
@@ -197,7 +138,7 @@ class Events(Handle):
         Raises:
             RejectedError, UnauthorizedError, UnavailableError: As for `failing`.
         """
-        with self._read_timeout("dead_letters", timeout):
+        with self._parts.read_timeout("dead_letters", timeout):
             return await self._failures.find(group, limit, is_dead=True)
 
     async def retry_one(self, group: str, id: str, *, timeout: float = TIMEOUT) -> bool:
@@ -355,7 +296,7 @@ class Events(Handle):
         event_filter = EventFilter(
             (topic,), key=key, origin=origin, since=since, until=until or float("inf")
         )
-        with self._read_timeout("search", timeout):
+        with self._parts.read_timeout("search", timeout):
             if after is not None and (offset or reverse):
                 raise ValueError("search: `after` cannot be combined with `offset` or `reverse`")
             if broker := self._reads.broker_for(event_filter, after):
@@ -392,25 +333,13 @@ class Events(Handle):
                 "chain: key must not be empty; specify the key used to publish the events"
             )
         event_filter = EventFilter(key=key)
-        with self._read_timeout("chain", timeout):
+        with self._parts.read_timeout("chain", timeout):
             if self._broker is None:
                 pages = PageIterator(self._reads, event_filter)
                 found = [stored async for page in pages for stored in page]
             else:
                 found = await self._broker.search(event_filter, 1 << 62)
         return [decode_event(each, UNTYPED) for each in self._reads.readable(found)]
-
-    @contextmanager
-    def _read_timeout(self, operation: str, timeout: float) -> Iterator[None]:
-        """Apply a timeout to a read, which has no side effects and so is always safe to retry."""
-        require_seconds("timeout", timeout)
-        with self._clock.timeout_at(self._clock.now() + timeout):
-            yield
-            return
-        raise UnavailableError(
-            f"event.{operation} timed out after {timeout:g} s; retry or increase the timeout",
-            reason="deadline",
-        )
 
     # Consumer groups and retention.
 
@@ -425,18 +354,10 @@ class Events(Handle):
         Raises:
             UnavailableError: If the timeout expires or the event store is unreachable.
         """
-        with self._read_timeout("groups", timeout):
+        with self._parts.read_timeout("groups", timeout):
             if self._kernel.local.is_untrusted:
-                return await self._delegated.groups()
-            return self._delegated.visible_groups(await self._all_groups())
-
-    async def _all_groups(self) -> list[GroupInfo]:
-        groups = self._failures.summarize(await self._failures.first_position())
-        lags = [await self._lag.measure(each.name) for each in groups]
-        return [
-            msgspec.structs.replace(each, lag=lag, oldest=oldest)
-            for each, (lag, oldest) in zip(groups, lags, strict=True)
-        ]
+                return await self._parts.delegated.groups()
+            return self._parts.delegated.visible_groups(await self._parts.all_groups())
 
     async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.
@@ -462,7 +383,7 @@ class Events(Handle):
                 "`microos event groups` and `microos policy list`"
             )
         if not self._kernel.local.is_untrusted:
-            self._consumer_groups.machine.authorize_deletion(group, self._access)
+            self._parts.consumer_groups.machine.authorize_deletion(group, self._access)
         change = MultiStepChange()
         if self._broker is not None and not found.consumers:
             # The offsets go first, because only a listed group can be deleted again.
@@ -528,11 +449,3 @@ class Events(Handle):
                 "the topic's retention there instead"
             )
         return await self._store.set_retention(command, timeout=timeout)
-
-
-def _open_broker(kernel: Kernel) -> EventBroker | None:
-    if not kernel.settings.event.backend:
-        return None
-    from microos.event._kafka.broker import KafkaBroker  # Kafka's client is an optional dependency.
-
-    return KafkaBroker(kernel)

@@ -396,7 +396,7 @@ class EventFailures:
 
     async def _resolve(self, request: _ResolveRequest) -> bool:
         group, position, timeout = request.group, request.position, request.timeout
-        patterns, by = self._require_group(group), self._operator()
+        patterns, by = self._require_group(group), self.operator()
         candidates = self._candidates(group, 0, is_dead=False)
         candidates += self._candidates(group, 0, is_dead=True)
         found = next((each for each in candidates if each.position == position), None)
@@ -449,7 +449,7 @@ class EventFailures:
     async def _discard(self, request: _DiscardRequest) -> int:
         first = await self.first_position()
         self._require_group(request.group)
-        failures, by, count = self._machine.failures[request.group], self._operator(), 0
+        failures, by, count = self._machine.failures[request.group], self.operator(), 0
         with MultiStepChange() as change:
             for topic in sorted({*failures.unlisted, *(t for _, t in failures.unresolved(first))}):
                 if may_see(self._access, topic + DEAD_LETTER_SUFFIX):
@@ -474,7 +474,7 @@ class EventFailures:
         require_read(self._access, [request.topic + DEAD_LETTER_SUFFIX])
 
     async def _retry_topic(self, request: _RetryRequest) -> int:
-        topic, by, count = request.topic, self._operator(), 0
+        topic, by, count = request.topic, self.operator(), 0
         letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
         with on_behalf_of(None), MultiStepChange() as change:
             first = await self._store.search(letters, limit=1)
@@ -547,7 +547,8 @@ class EventFailures:
                 "`microos event dead-letters` and `microos event failing`"
             ) from error
 
-    def _operator(self) -> EventOperator:
+    def operator(self) -> EventOperator:
+        """Return who is acting, when and on which node, for the audit log."""
         return EventOperator(self._clock.wall(), self._access.actor(), self._name)
 
     async def _execute(self, command: OperatorCommand, timeout: float) -> GroupCommandApplied:

@@ -190,18 +190,6 @@ class Topic(Handle, Generic[T]):
             return await paths.run(self._store, records, timeout, needs_loop=True)
         return await in_node(self._store(None, records, timeout, due))
 
-    def _outbox_record(
-        self, value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
-    ) -> EventRecord:
-        """Validate, authorize and trace an event that an outbox will publish later."""
-        writer = self._writer
-        check_publishable(self.name)
-        writer.require_write(self.name)
-        record = writer.record(self.name, value, key, id, metadata, content_type, codec=self._codec)
-        fields = {EVENT_ID: id} if id else {}
-        with writer._kernel.telemetry.recorder.span("publish", self.name, fields) as span:
-            return msgspec.structs.replace(record, span=span.encode_event_context())
-
     async def _store(
         self,
         path: DataPath | None,
@@ -254,3 +242,16 @@ class Topic(Handle, Generic[T]):
         if after is None and since is not None:
             after = 0
         return EventReader(self._reads, event_filter, self._codec, after)
+
+
+def outbox_record(
+    topic: Topic[T], value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
+) -> EventRecord:
+    """Validate, authorize and trace an event that an outbox will publish later."""
+    writer = topic._writer
+    check_publishable(topic.name)
+    writer.require_write(topic.name)
+    record = writer.record(topic.name, value, key, id, metadata, content_type, codec=topic._codec)
+    fields = {EVENT_ID: id} if id else {}
+    with writer._kernel.telemetry.recorder.span("publish", topic.name, fields) as span:
+        return msgspec.structs.replace(record, span=span.encode_event_context())

@@ -48,7 +48,7 @@ from microos._telemetry.durations import SpanDurations
 from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import is_in_trace
 from microos._values import InvalidValueError, codec_of
-from microos.discovery._discovery import Discovery
+from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._record import Subscription
 from microos.errors import (
     LimitError,
@@ -201,13 +201,13 @@ class MessageBus:
     """
 
     def __init__(
-        self, kernel: Kernel, discovery: Discovery, subscribers: Mapping[str, MessageSubscriber]
+        self, kernel: Kernel, catalog: ServiceCatalog, subscribers: Mapping[str, MessageSubscriber]
     ) -> None:
         self._kernel = kernel
         self.access = kernel.access
         self._clock = kernel.runtime.clock
         self._random = kernel.runtime.random("messages")
-        self._discovery = discovery
+        self._catalog = catalog
         self._subscribers = subscribers
         self._readers: dict[str, _MessageInbox] = {}
         """The inboxes of open `MessageReader`s, by subscription name."""
@@ -681,7 +681,7 @@ class MessageBus:
 
     def _update_declared(self) -> None:
         """Subscribe a service's handlers for as long as this node announces the service."""
-        records = self._discovery._own.values()
+        records = self._catalog.own.values()
         declared = {each.name: each for record in records for each in record.subscriptions}
         for name, subscription in list(self._declared.items()):
             if declared.get(name) != subscription:

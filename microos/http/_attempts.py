@@ -14,9 +14,9 @@ from http import HTTPStatus
 from types import TracebackType
 from typing import Any
 
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.errors import MicroosError, RejectedError, RemoteError
-from microos.router._choice import SelectedInstance
+from microos.router._choice import SelectedInstance, count_as_error
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
@@ -54,7 +54,7 @@ class HttpAttempt:
             self._choice.fail(f"status {status}", upstream=status in UPSTREAM_FAILED)
         elif status >= HTTPStatus.BAD_REQUEST:
             is_failure = status >= HTTPStatus.INTERNAL_SERVER_ERROR
-            self._choice._status_error = RemoteError() if is_failure else RejectedError()
+            count_as_error(self._choice, RemoteError() if is_failure else RejectedError())
 
     def __enter__(self) -> Instance:
         return self._choice.__enter__()

@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 
 from microos import blocking
-from microos._security.access import Identity, _acting, acting_as
+from microos._security.access import Identity, _acting, acting_as, end_acting
 from microos._security.web_request import current_request, serving_request
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.trace._web import AsgiApp, Message, Receive, Send, WsgiApp, hide_from_server
@@ -263,7 +263,7 @@ class WsgiAuthMiddleware:
                 context.run(self._app, environment, start_response), context, acting
             )
         except BaseException:
-            acting._end()
+            end_acting(acting)
             raise
 
 
@@ -288,7 +288,7 @@ class _WsgiResponseBody:
         try:
             self._context.run(getattr(self._parts, "close", tuple))
         finally:
-            self._acting._end()
+            end_acting(self._acting)
 
 
 def _body(error: MicroosError) -> bytes:

@@ -10,7 +10,7 @@ from typing import Any
 
 import httpx
 
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.http._attempts import IDEMPOTENT, attempts, is_service
 from microos.trace import headers
 

@@ -18,7 +18,7 @@ from microos.http._guard import authenticate
 from microos.http._responses import RawResponse
 from microos.metrics._process import prometheus_client_metrics
 from microos.metrics._prometheus import PLAIN, accepted_type, render_cluster, render_metrics
-from microos.metrics._reports import ClusterReport, MetricPurpose
+from microos.metrics._reports import ClusterReport, MetricPurpose, MetricRequest
 
 TIMEOUT_HEADER = "x-prometheus-scrape-timeout-seconds"
 """Sent by Prometheus and compatible agents, so it also tells their scrapes from those of `curl`."""
@@ -60,7 +60,8 @@ def scrape_cluster(
         caller.token = authenticate(scope, get_node)
         caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
     purpose: MetricPurpose = "prometheus" if TIMEOUT_HEADER in headers else "scrape"
-    report: ClusterReport = caller.wait_for(node.metrics._scrape(purpose, timeout))
+    reporter = features_of(node).metric_reporter
+    report: ClusterReport = caller.wait_for(reporter.scrape(MetricRequest(purpose), timeout))
     return RawResponse(
         status=200, body=render_cluster(report).encode(), headers={"Content-Type": PLAIN}
     )

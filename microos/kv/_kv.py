@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, TypeVar, overload
 
 import msgspec
@@ -13,23 +12,13 @@ from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._execution.handle import Handle, any_thread
 from microos.errors import RejectedError
 from microos.gossip.members import MemberState
-from microos.kv._bucket import Bucket, BucketOptions, ConsistencyLevel, is_visible
+from microos.kv._bucket import Bucket, BucketOptions, ConsistencyLevel
+from microos.kv._buckets import Buckets
 from microos.kv._cache import ResultCache
-from microos.kv._driver import StoreDriver
-from microos.kv._durable import DurableStore, DurableUsage
-from microos.kv._durable_bucket import DurableBucket
-from microos.kv._engine_bucket import BucketEngines
+from microos.kv._durable import DurableUsage
 from microos.kv._handover import INTERNAL_PREFIX
 from microos.kv._losses import DataLoss, DataLossMachine
-from microos.kv._ring_bucket import (
-    BUCKETS_MAX,
-    InternalBucket,
-    NearCacheHolder,
-    RingBucket,
-    find_buckets,
-)
 from microos.ring.epochs import DecommissionOwners
-from microos.ring.ring import Ring
 
 T = TypeVar("T")
 
@@ -91,22 +80,13 @@ class Kv(Handle):
         True
     """
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        driver: StoreDriver,
-        durable: DurableStore,
-        losses: DataLossMachine,
-        timeout: float,
-        engines: BucketEngines | None = None,
-    ) -> None:
+    def __init__(self, kernel: Kernel, buckets: Buckets, losses: DataLossMachine) -> None:
         self._kernel = kernel
-        self._engines = engines
-        self._driver = driver
-        self._timeout = timeout
-        self._durable = durable
+        self._buckets = buckets
+        self._driver = buckets.driver
+        self._durable = buckets.durable
+        self._timeout = buckets.timeout
         self._losses = losses
-        self._near = NearCacheHolder()
 
     @overload
     def bucket(
@@ -196,25 +176,7 @@ class Kv(Handle):
                 "quorum of in-memory replicas must confirm each cached value; omit one of the two"
             )
         options = BucketOptions(name, type, ttl, consistency, self._timeout)
-        if self._engines is not None and self._engines.is_external(name):
-            return self._engines.bucket(options, durable, evict, near_cache)
-        return self._embedded_bucket(options, durable, evict, near_cache)
-
-    def _embedded_bucket(
-        self, options: BucketOptions, durable: bool, evict: bool = False, near_cache: bool = False
-    ) -> Bucket[Any]:
-        if durable:
-            return DurableBucket(options, self._kernel, self._driver, self._durable)
-        shared = self._driver, self._kernel.access, self._durable.declared, self._near
-        if not near_cache:
-            return RingBucket(options, *shared, evict=evict)
-        from microos.kv._near_cache import NearCache, NearCachedBucket
-
-        if self._near.cache is None:
-            cache = NearCache(self._kernel, self._driver.watches)
-            if vars(self._near).setdefault("cache", cache) is cache:  # Another thread may have won.
-                self._kernel.tasks.portal.marshal(cache.attach)()
-        return NearCachedBucket(options, *shared, evict=evict)
+        return self._buckets.open(options, durable, evict, near_cache)
 
     @any_thread
     def existing_bucket(self, name: str, type: Any = Any) -> Bucket[Any]:
@@ -227,7 +189,9 @@ class Kv(Handle):
             name: The bucket's name.
             type: The type of the values. Defaults to `Any`.
         """
-        return self.bucket(name, type, durable=self.is_durable(name), evict=self._is_external(name))
+        return self.bucket(
+            name, type, durable=self.is_durable(name), evict=self._buckets.is_external(name)
+        )
 
     @any_thread
     def is_durable(self, name: str) -> bool:
@@ -238,11 +202,7 @@ class Kv(Handle):
         Args:
             name: The bucket's name.
         """
-        return name in self._durable.declared.names and not self._is_external(name)
-
-    @any_thread
-    def _is_external(self, name: str) -> bool:
-        return self._engines is not None and self._engines.is_external(name)
+        return name in self._durable.declared.names and not self._buckets.is_external(name)
 
     async def durable_usage(self, *, timeout: float | None = None) -> DurableUsage:
         """Return the key count, size and quota of all durable buckets combined.
@@ -255,7 +215,7 @@ class Kv(Handle):
         """
         deadline = self._driver.deadline_after(self._resolve_timeout(timeout))
         usage = await self._durable.usage(deadline)
-        return msgspec.structs.replace(usage, buckets=self._visible(usage.buckets))
+        return msgspec.structs.replace(usage, buckets=self._buckets.visible(usage.buckets))
 
     def _resolve_timeout(self, timeout: float | None) -> float:
         if timeout is None:
@@ -274,29 +234,8 @@ class Kv(Handle):
         """Return the result cache for a `microos.cached` function. Thread-safe."""
         values = self.bucket(name, bytes, evict=True, near_cache=near_cache)
         # A claim must not be evicted from the ring. An engine decides for itself what to evict.
-        claims: Any = self.bucket(name, bytes, evict=self._is_external(name))
+        claims: Any = self.bucket(name, bytes, evict=self._buckets.is_external(name))
         return ResultCache(self._kernel, name, values, claims, ttl, timeout)
-
-    def _ends_of_move(
-        self, name: str, to_engine: bool, durable: bool
-    ) -> tuple[Bucket[Any], Bucket[Any]]:
-        """Return the source and the destination for moving an external bucket's keys."""
-        if self._engines is None or not self._engines.is_external(name):
-            raise RejectedError(
-                f"node {self._kernel.name!r} has no external engine for bucket {name!r}; run the "
-                "command on a node whose kv.backend or kv.backends setting names one"
-            )
-        options = BucketOptions(name, Any, None, "quorum", self._timeout)
-        was_durable = name in self._durable.declared.names
-        embedded = self._embedded_bucket(options, was_durable or (durable and not to_engine))
-        external = self._engines.bucket(options, was_durable and to_engine)
-        return (embedded, external) if to_engine else (external, embedded)
-
-    def _internal_bucket(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
-        """Return one of the platform's own buckets, which `bucket` can't access. Thread-safe."""
-        options = BucketOptions(name, type, ttl, "quorum", self._timeout)
-        shared = self._driver, self._kernel.access, self._durable.declared, self._near
-        return InternalBucket(options, *shared, evict=False)
 
     async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.
@@ -310,11 +249,6 @@ class Kv(Handle):
     def _is_ready(self) -> bool:
         return self._driver.is_ready
 
-    @any_thread
-    def _ring(self) -> Ring:
-        """Return this node's immutable snapshot of the ring, without any I/O."""
-        return self._kernel.ring.current()[0]
-
     async def buckets(self, *, timeout: float | None = None) -> list[str]:
         """Return the sorted names of all non-empty buckets, wherever they are stored.
 
@@ -327,20 +261,7 @@ class Kv(Handle):
         Raises:
             NoQuorumError: If too few replicas responded in time.
         """
-        return await self._list_buckets(self._resolve_timeout(timeout))
-
-    async def _list_buckets(self, wait: float, problems: list[str] | None = None) -> list[str]:
-        deadline = self._driver.deadline_after(wait)
-        found = await find_buckets(self._driver, self._kernel.access, deadline)
-        durable: Iterable[str] = self._durable.declared.names
-        if durable and self._kernel.log.has_leader:  # Only then can empty ones be filtered out.
-            durable = (await self._durable.usage(deadline)).buckets
-        if self._engines is not None:
-            found += await self._engines.find_buckets(wait, problems)
-        return sorted({*found, *self._visible(durable)})[:BUCKETS_MAX]
-
-    def _visible(self, buckets: Iterable[str]) -> tuple[str, ...]:
-        return tuple(name for name in buckets if is_visible(self._kernel.access, name))
+        return await self._buckets.names(self._resolve_timeout(timeout))
 
     async def force_remove(self, node: str, *, timeout: float | None = None) -> int:
         """Permanently remove a dead node from the ring, giving up any data that only it held.
@@ -365,7 +286,8 @@ class Kv(Handle):
         """
         self._kernel.access.require_scope("ring.force_remove", "microos:ring:write")
         wait = self._resolve_timeout(timeout)
-        members, holdings = self._kernel.members.all(), self._ring().holdings
+        members = self._kernel.members.all()
+        holdings = self._kernel.ring.current()[0].holdings
         named = [member.node_id for member in members if node in (member.name, member.node_id)]
         if any(
             m.node_id in named and m.state in (MemberState.ALIVE, MemberState.SUSPECT)

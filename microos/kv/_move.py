@@ -32,6 +32,7 @@ class BucketMove:
         self, source: Bucket[Any], destination: Bucket[Any], *, overwrite: bool, wait: float
     ) -> None:
         self._list = partial(source._scan_page, b"", wait=wait)
+        self._list_destination = partial(destination._scan_page, b"", b"", wait)
         self._change = MultiStepChange()
         self._move = partial(_move_key, source, destination, overwrite, wait, self._change)
         self._page, self._after = ScanPage([], False), b""
@@ -42,6 +43,10 @@ class BucketMove:
         """Move the next keys, or return False if there are none left."""
         with self._change:
             return await self._move_batch()
+
+    async def is_bucket_unknown(self) -> bool:
+        """Return whether neither end had any keys. Call this once the move has finished."""
+        return not self.outcomes and not (await self._list_destination()).names
 
     async def _move_batch(self) -> bool:
         while not self._page.names:

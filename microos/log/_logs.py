@@ -12,7 +12,6 @@ from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle
-from microos.config._config import Config
 from microos.discovery._discovery import Discovery, nodes_serving
 from microos.errors import RejectedError
 from microos.log._levels import LevelOverrides
@@ -52,10 +51,12 @@ class Logs(Handle):
         ...     print(line.node, line.text, line.fields)
     """
 
-    def __init__(self, kernel: Kernel, name: str, discovery: Discovery, config: Config) -> None:
+    def __init__(
+        self, kernel: Kernel, name: str, discovery: Discovery, levels: LevelOverrides
+    ) -> None:
         self._kernel = kernel
         self._name = name
-        self._levels = LevelOverrides(config, kernel.runtime.clock)
+        self._levels = levels
         self._discovery = discovery
         self._query = ClusterQuery[list[LogLine]](
             kernel, LOGS, self._handle_request, list[LogLine], "logs", "microos:log:read"
@@ -114,11 +115,6 @@ class Logs(Handle):
         lines.sort(key=lambda line: line.time, reverse=True)
         return LogQueryResult(take_newest(lines, limit), missing)
 
-    async def _newest_times(self, level: str, timeout: float) -> dict[str, float]:
-        """Return an `after` for `read` that skips the existing lines of the nodes that respond."""
-        responses, _ = await self._query.ask(encode(LogQuery(level, limit=1)), timeout)
-        return {name: lines[-1].time if lines else 0.0 for name, lines in responses.items()}
-
     async def set_level(
         self, logger: str, level: str, *, seconds: float = inf, timeout: float = 5.0
     ) -> None:
@@ -148,3 +144,9 @@ class Logs(Handle):
             return encode(recent.read(_decode_query(call.body), self._name))
         except ValueError as error:
             raise RejectedError(str(error)) from error
+
+
+async def newest_times(logs: Logs, level: str, timeout: float) -> dict[str, float]:
+    """Return an `after` for `Logs.read` that skips the lines that the responding nodes have."""
+    responses, _ = await logs._query.ask(encode(LogQuery(level, limit=1)), timeout)
+    return {name: lines[-1].time if lines else 0.0 for name, lines in responses.items()}

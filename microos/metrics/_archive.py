@@ -27,7 +27,7 @@ from microos._security.access import on_behalf_of
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import LimitError, MicroosError, UnavailableError
-from microos.kv._kv import Kv
+from microos.kv._buckets import Buckets
 from microos.metrics._traffic import (
     BATCH_AGE_MAX,
     LENGTHS,
@@ -72,10 +72,10 @@ class _ArchiveWrite:
 class HistoryArchive:
     """Stores and reads the archive on behalf of any node."""
 
-    def __init__(self, kernel: Kernel, kv: Kv) -> None:
+    def __init__(self, kernel: Kernel, buckets: Buckets) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._bucket = kv._internal_bucket(BUCKET, bytes)
+        self._bucket = buckets.internal(BUCKET, bytes)
         self._next = _ArchiveWrite()
         self._is_needed = trio.Event()
         kernel.calls.serve(STORE, self._handle_store)

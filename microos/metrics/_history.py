@@ -28,11 +28,11 @@ from microos._telemetry.durations import FAILED, REJECTED
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.process_metrics import cpu_time
 from microos._telemetry.span import CANCELLED
-from microos.discovery._discovery import Discovery
+from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
-from microos.kv._kv import Kv
+from microos.kv._buckets import Buckets
 from microos.metrics._archive import HistoryArchive
 from microos.metrics._traffic import (
     ARCHIVED_KINDS,
@@ -152,8 +152,8 @@ class History(Handle):
     def __init__(
         self,
         kernel: Kernel,
-        kv: Kv,
-        discovery: Discovery,
+        buckets: Buckets,
+        catalog: ServiceCatalog,
     ) -> None:
         """Don't instantiate this class; use `node.history`."""
         self._kernel = kernel
@@ -161,7 +161,7 @@ class History(Handle):
         self._points = PointStore()
         self._names: dict[str, set[str]] = {"rpc": set(), "http": set()}
         """The outgoing endpoints and the HTTP routes that are tracked individually."""
-        self._discovery = discovery
+        self._catalog = catalog
         self._batches: deque[HistoryBatch] = deque(maxlen=POINTS)
         self._sent = self._archived = 0
         """The numbers of the last batches that were sent, and that were acknowledged."""
@@ -178,7 +178,7 @@ class History(Handle):
         )
         self._archive = None
         if not kernel.settings.client:
-            self._archive = HistoryArchive(kernel, kv)
+            self._archive = HistoryArchive(kernel, buckets)
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._leave)
 
@@ -256,7 +256,7 @@ class History(Handle):
             self._batches.popleft()
 
     def _batches_after(self, number: int) -> CallerBatches:
-        services = [name for name in self._discovery._own if not is_internal(name)]
+        services = [name for name in self._catalog.own if not is_internal(name)]
         return CallerBatches(
             self._kernel.name,
             self._kernel.local.boot,
@@ -296,7 +296,7 @@ class History(Handle):
                     calls = point.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
                     errors, rejections = (found.count * (outcome == o) for o in (FAILED, REJECTED))
                     calls.add(CallStatistics(errors, found, rejections))
-            if kind == "attempt" and durations._series:
+            if kind == "attempt" and durations.has_series:
                 known = current_callees(self._kernel.members.all(), now)
                 durations.prune(lambda labels, known=known: labels[1] not in known)
         self._points.point_at(time).add(point)

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from functools import partial
 
 import msgspec
 
 from microos._base.clock import next_second
 from microos._base.exceptions import error_from_name
-from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle
 from microos._telemetry.distribution import Distribution
@@ -27,16 +25,12 @@ from microos.errors import UnavailableError
 from microos.metrics._process import prometheus_client_counts
 from microos.metrics._reporter import MetricReporter
 from microos.metrics._reports import (
-    ClusterReport,
-    MetricPurpose,
     MetricRequest,
     SeriesValue,
     upscale,
 )
 from microos.metrics._totals import SeriesTotal
-from microos.metrics._traffic import CHECKPOINT, GATHER, service_of
-
-READ_SCOPE = "microos:metrics:read"
+from microos.metrics._traffic import service_of
 
 CHECKPOINT_INTERVAL = 10
 """Seconds between the checkpoints of a busy process, which bound what SIGKILL can lose."""
@@ -45,9 +39,6 @@ FINAL_TIMEOUT = 3.0
 """Seconds that a node spends during shutdown on storing its final counts."""
 
 _TRAFFIC = ("microos_rpc_duration_seconds", "microos_handler_duration_seconds")
-
-METRICS = "microos.metrics"
-"""The internal endpoint that returns a node's `MetricReport`."""
 
 
 class ClusterMetric(msgspec.Struct, frozen=True):
@@ -160,21 +151,6 @@ class Metrics(Handle):
         self._kernel = kernel
         self._reporter = reporter
         self._checkpointed: list[float] = []
-        # The reports stay encoded, so that each can be validated on its own.
-        self._query = ClusterQuery[msgspec.Raw](
-            kernel,
-            METRICS,
-            reporter.respond,
-            msgspec.Raw,
-            "metrics.cluster",
-            READ_SCOPE,
-            attribute=reporter.attribute,
-            while_draining=True,
-        )
-        if not kernel.settings.client:
-            for serve in (kernel.calls.serve, kernel.gateway.serve):
-                serve(GATHER, partial(reporter.gather_for_client, self._query))
-                serve(CHECKPOINT, reporter.record_for_client)
         kernel.tasks.on_start(self._checkpoint_while_busy)
         kernel.shutdown.on_leave(self._store_final_counts)
 
@@ -226,19 +202,6 @@ class Metrics(Handle):
                 return
         log_event(kernel.telemetry.emit, "info", "metrics.final_counts_lost")
 
-    async def _gather(
-        self, purpose: MetricPurpose, timeout: float, name: str = ""
-    ) -> ClusterReport:
-        """Authorize the current actor, and collect the metrics that a `MetricRequest` selects."""
-        self._query.authorize()
-        return await self._scrape(purpose, timeout, name)
-
-    async def _scrape(
-        self, purpose: MetricPurpose, timeout: float, name: str = ""
-    ) -> ClusterReport:
-        """Like `_gather`, for a request that the HTTP server has authorized."""
-        return await self._reporter.gather(self._query, MetricRequest(purpose, name), timeout)
-
     def collect(self) -> list[MetricFamily]:
         """Return a snapshot of this node's built-in metrics.
 
@@ -264,7 +227,7 @@ class Metrics(Handle):
                 if it lacks one of the given labels.
         """
         name = name.removesuffix("_total")
-        report = await self._gather("query", timeout, name)
+        report = await self._reporter.gather(MetricRequest("query", name), timeout)
         known = [each for instance in report.instances for each in instance.metrics.values()]
         kinds = {each.kind for each in known}
         if len(kinds) > 1:
@@ -296,7 +259,8 @@ class Metrics(Handle):
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
         """
-        report = await self._gather("query", timeout, "microos_rpc_duration_seconds")
+        request = MetricRequest("query", "microos_rpc_duration_seconds")
+        report = await self._reporter.gather(request, timeout)
         endpoints: dict[str, EndpointCalls] = {}
         for (_, pairs), value in report.series():
             labels = dict(pairs)

@@ -34,7 +34,7 @@ from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember
-from microos.kv._kv import Kv
+from microos.kv._buckets import Buckets
 from microos.metrics._gather import SCRAPED_TTL, MetricGathering
 from microos.metrics._ledger import BUCKET, MetricLedger
 from microos.metrics._process import (
@@ -61,6 +61,11 @@ from microos.metrics._reports import (
 )
 from microos.metrics._traffic import CHECKPOINT, GATHER
 
+METRICS = "microos.metrics"
+"""The internal endpoint that returns a node's `MetricReport`."""
+
+READ_SCOPE = "microos:metrics:read"
+
 CHECKPOINT_TIMEOUT = 1.5
 """Seconds for one attempt to store a checkpoint."""
 
@@ -81,12 +86,12 @@ class MetricReporter:
     def __init__(
         self,
         kernel: Kernel,
-        kv: Kv,
+        buckets: Buckets,
         services: Sequence[str],
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._ledger = MetricLedger(kernel, kv._internal_bucket(BUCKET, bytes))
+        self._ledger = MetricLedger(kernel, buckets.internal(BUCKET, bytes))
         self._services = tuple(services) or (kernel.local.service,) * bool(kernel.local.service)
         self._sequence = 0
         self._reusable = -inf, b""
@@ -94,6 +99,21 @@ class MetricReporter:
         self._share: ProcessShare | None = None
         self.reports_process = False
         """Whether the application opened this node, which then reports the process's metrics."""
+        # The reports stay encoded, so that each can be validated on its own.
+        self._query = ClusterQuery[Raw](
+            kernel,
+            METRICS,
+            self._respond,
+            Raw,
+            "metrics.cluster",
+            READ_SCOPE,
+            attribute=self._attribute,
+            while_draining=True,
+        )
+        if not kernel.settings.client:
+            for serve in (kernel.calls.serve, kernel.gateway.serve):
+                serve(GATHER, self._gather_for_client)
+                serve(CHECKPOINT, self._record_for_client)
 
     @property
     def has_reported(self) -> bool:
@@ -154,7 +174,7 @@ class MetricReporter:
             *identity, self._services, group, metrics, has_unrecorded_scrape=is_unrecorded
         )
 
-    async def respond(self, call: IncomingCall) -> bytes:
+    async def _respond(self, call: IncomingCall) -> bytes:
         """Serve `METRICS`."""
         request, share = decode_request(call.body), self._process_share()
         computed = await share.callbacks((call.deadline - self._clock.now()) / 2) if share else {}
@@ -164,7 +184,7 @@ class MetricReporter:
             self._reusable = self._clock.now(), encode_in_order(self._report(request, computed))
         return self._reusable[1]
 
-    def attribute(self, data: bytes | Raw, client: GossipMember) -> Raw:
+    def _attribute(self, data: bytes | Raw, client: GossipMember) -> Raw:
         """Label an untrusted client's report with its real identity, and services it may run."""
         report = decode_report(memoryview(data))
         may_run = partial(self._kernel.members.may_announce, client.node_id)
@@ -210,20 +230,23 @@ class MetricReporter:
             return await self._ledger.record(report, CHECKPOINT_TIMEOUT)
         raise UnavailableError("the metrics were not stored in time; try another member")
 
-    async def record_for_client(self, call: IncomingCall) -> bytes:
+    async def _record_for_client(self, call: IncomingCall) -> bytes:
         """Serve `CHECKPOINT`, which needs no scope because a client only describes itself."""
         data: bytes | Raw = call.body
         if is_untrusted(call.caller):
-            data = self.attribute(data, calling_client(self._kernel, call))
+            data = self._attribute(data, calling_client(self._kernel, call))
         await self._record(decode_report(memoryview(data)), call.deadline)
         return b""
 
     # The cluster's metrics.
 
-    async def gather(
-        self, query: ClusterQuery[Raw], request: MetricRequest, timeout: float
-    ) -> ClusterReport:
-        """Collect the cluster's metrics. The caller must have authorized the request."""
+    async def gather(self, request: MetricRequest, timeout: float) -> ClusterReport:
+        """Authorize the current actor, and collect the metrics that a request selects."""
+        self._query.authorize()
+        return await self.scrape(request, timeout)
+
+    async def scrape(self, request: MetricRequest, timeout: float) -> ClusterReport:
+        """Like `gather`, for a request that the caller has authorized."""
         kernel = self._kernel
         if kernel.local.is_untrusted or (kernel.settings.client and request.is_scrape):
             # If no member responds, the scrape fails. Without the cluster-level metrics, it would
@@ -238,7 +261,7 @@ class MetricReporter:
             )
             return decode_cluster_report(response)
         gathering = MetricGathering(kernel, self._ledger, request, timeout)
-        report = await gathering.run(query)
+        report = await gathering.run(self._query)
         if request.purpose == "prometheus":
             self._unrecorded_until = (
                 -inf if gathering.is_recorded else self._clock.now() + SCRAPED_TTL
@@ -249,9 +272,9 @@ class MetricReporter:
             report.instances.append(InstanceMetrics("simulation", "", shared))
         return report
 
-    async def gather_for_client(self, query: ClusterQuery[Raw], call: IncomingCall) -> bytes:
+    async def _gather_for_client(self, call: IncomingCall) -> bytes:
         """Serve `GATHER`."""
         if is_untrusted(call.caller):
-            query.authorize()
+            self._query.authorize()
         timeout = relayed_timeout(self._kernel, call) / 2
-        return encode_in_order(await self.gather(query, decode_request(call.body), timeout))
+        return encode_in_order(await self.scrape(decode_request(call.body), timeout))

@@ -22,7 +22,8 @@ from microos._base import limits
 from microos._base.types import NodeId, SessionId, is_untrusted, registered_id
 from microos._cluster.kernel import Kernel
 from microos._security.access import Authorizer
-from microos.discovery._discovery import Discovery, Instance
+from microos.discovery._catalog import ServiceCatalog
+from microos.discovery._instance import Instance
 from microos.discovery._record import is_internal
 from microos.errors import RejectedError
 from microos.gossip.members import MemberState
@@ -210,10 +211,10 @@ class ObservedLoss(msgspec.Struct, frozen=True):
 class Inventory:
     """Compares the inventory with what gossip reports as running."""
 
-    def __init__(self, kernel: Kernel, discovery: Discovery) -> None:
+    def __init__(self, kernel: Kernel, catalog: ServiceCatalog) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._discovery = discovery
+        self._catalog = catalog
         self._opened_at = self._clock.now()
         self._known: Mapping[str, ExpectedService] = {}
         self.machine = InventoryMachine()
@@ -221,7 +222,7 @@ class Inventory:
         """The outages that the log doesn't have yet, by service name."""
         self._callbacks: list[Callable[[], None]] = []
         kernel.machines.register(self.machine, self._inventory_changed)
-        discovery._on_change = self._instances_changed
+        catalog.on_change(self._instances_changed)
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the inventory or the running instances change."""
@@ -235,7 +236,7 @@ class Inventory:
         if is_internal(service):
             return
         log = self._kernel.log
-        if self._discovery.instances(service):
+        if self._catalog.instances(service):
             self.losses.pop(service, None)
         # A follower leaves an unknown name to the leader, because it may just have been forgotten.
         elif service in self._known or log.leads() or log.is_stale:
@@ -253,7 +254,7 @@ class Inventory:
         for name, entry in self._known.items():
             if entry.down_since and entry != before.get(name):
                 self.losses.pop(name, None)
-            elif not entry.down_since and not self._discovery.instances(name):
+            elif not entry.down_since and not self._catalog.instances(name):
                 self.losses.setdefault(name, ObservedLoss(self._clock.now()))
         self._notify()
 
@@ -271,7 +272,7 @@ class Inventory:
         is_stale = self._kernel.log.is_stale
         for name in sorted({*expected, *losses}):
             entry, loss = expected.get(name), losses.get(name)
-            if self._discovery.instances(name):
+            if self._catalog.instances(name):
                 continue
             if entry is not None and entry.down_since and (not is_stale or loss is None):
                 yield Outage("service", name, entry.down_since, True, entry.last_node)
@@ -326,7 +327,7 @@ class Inventory:
         """See `Monitor.forget_service`."""
         self._kernel.access.require_scope("forget.service", FORGET_SCOPE)
         await self._kernel.log.barrier(timeout=timeout / 2)
-        if instances := self._discovery.instances(service):
+        if instances := self._catalog.instances(service):
             raise RejectedError(
                 f"service {service!r} is still running on {instances[0].name}; stop all of its "
                 f"instances first (`microos services {service}` lists them)",

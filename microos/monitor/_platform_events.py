@@ -41,7 +41,7 @@ from microos._telemetry.span_recorder import INTERNAL
 from microos.config._messages import DocumentChanged
 from microos.discovery._record import services_of
 from microos.errors import MicroosError, OverloadedError, UnavailableError
-from microos.event._events import Events
+from microos.event._writer import EventWriter
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._own_events import (
     BATCH_SIZE,
@@ -91,10 +91,10 @@ class PlatformEvents:
         name: This node's name.
     """
 
-    def __init__(self, kernel: Kernel, events: Events, name: str) -> None:
+    def __init__(self, kernel: Kernel, writer: EventWriter, name: str) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._events = events
+        self._writer = writer
         self._name = name
         self._queue: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
@@ -145,12 +145,11 @@ class PlatformEvents:
 
     async def _publish(self, batch: list[_PlatformEvent], origin: str, timeout: float) -> None:
         records = [
-            self._events._record(f.topic, f.value, f.key, f.id, {}, "", origin=origin)
-            for f in batch
+            self._writer.record(f.topic, f.value, f.key, f.id, {}, "", origin=origin) for f in batch
         ]
         topic = batch[0].topic
         with self._kernel.telemetry.recorder.span(INTERNAL, topic):
-            await self._events._append(topic, records, timeout)
+            await self._writer.append(topic, records, timeout)
 
     def _take(self) -> list[_PlatformEvent]:
         """Dequeue the next batch of events that this node is responsible for."""

@@ -26,7 +26,7 @@ from microos.discovery._record import services_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._dial_back import DialBack
-from microos.router._router import Router
+from microos.router._routing import Routing
 
 PROBE_TIMEOUT = 2.0
 """Seconds allowed for all probes of one target."""
@@ -132,9 +132,9 @@ def _lost_host(service: str, members: Iterable[GossipMember]) -> list[GossipMemb
 class ReachabilityProber:
     """Sends and serves a node's probes."""
 
-    def __init__(self, kernel: Kernel, router: Router) -> None:
+    def __init__(self, kernel: Kernel, routing: Routing) -> None:
         self._kernel = kernel
-        self._router = router
+        self._routing = routing
         self._clock = kernel.runtime.clock
         self._links = kernel.transport.links
         self._random = kernel.runtime.random("reachability")
@@ -174,7 +174,7 @@ class ReachabilityProber:
         self._next_round = start + ROUND_SPACING
         await self._clock.sleep_until(start)
         results: list[PathResult] = []
-        missing = self._router._missing_services(start - MISSING_WINDOW)[:TARGETS_PER_KIND]
+        missing = self._routing.missing_services(start - MISSING_WINDOW)[:TARGETS_PER_KIND]
 
         async def probe(node_id: NodeId, path: PathResult) -> None:
             results.append(await self._probe(node_id, path))
@@ -196,7 +196,7 @@ class ReachabilityProber:
             for node_id, member in known.items()
             if member.state <= MemberState.SUSPECT and node_id != kernel.node_id
         }
-        instances = self._router.statistics().instances
+        instances = self._routing.statistics().instances
         called = {instance.node for instance in instances}
         failing = {instance.node for instance in instances if instance.suspect}
         failures = {each.hello.node_id: each for each in self.dial_back.failures()}

@@ -29,7 +29,7 @@ from microos.monitor._inventory import Inventory
 from microos.monitor._reachability import ReachabilityProber, ReachabilityReport, read_reports
 from microos.monitor._symptoms import collect_symptoms, read_symptoms
 from microos.monitor._usage import ResourceUsage, UsageAndSymptoms, usage_from_metrics
-from microos.router._router import Router
+from microos.router._routing import Routing
 
 CHECKS = "microos.checks"
 """The internal endpoint that returns a node's `CheckResult` list."""
@@ -131,16 +131,16 @@ class HealthReports:
         discovery: Discovery,
         inventory: Inventory,
         checks: CheckRunner,
-        router: Router,
+        routing: Routing,
         kv: Kv,
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
         self._inventory = inventory
         self._checks = checks
-        self._router = router
+        self._routing = routing
         self._kv = kv
-        self._prober = ReachabilityProber(kernel, router)
+        self._prober = ReachabilityProber(kernel, routing)
         self._checks_query = ClusterQuery[list[CheckResult]](
             kernel,
             CHECKS,
@@ -316,7 +316,7 @@ class HealthReports:
         return encode(await self._resource_usage())
 
     async def _handle_symptoms(self, call: IncomingCall) -> bytes:
-        symptoms = collect_symptoms(self._kernel, self._router, self._kv)
+        symptoms = collect_symptoms(self._kernel, self._routing, self._kv)
         # Asking a slow disk for its free space would make the whole node look unresponsive.
         is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT
         usage = await self._resource_usage(reads_disk=not is_slow, has_handlers=False)

@@ -30,9 +30,10 @@ from microos.auth._auth import Auth
 from microos.discovery._discovery import Discovery
 from microos.errors import MicroosError
 from microos.event._delegated import GroupInfo
-from microos.event._events import Events
+from microos.event._parts import EventParts
 from microos.event._topic import TASK_PREFIX
 from microos.gossip.members import GossipMember, MemberState, listed_members
+from microos.kv._buckets import Buckets
 from microos.kv._durable import DurableUsage
 from microos.kv._kv import Kv
 from microos.kv._losses import DataLoss
@@ -45,6 +46,7 @@ from microos.monitor._reports import HealthReports, ServiceHealth
 from microos.monitor._symptoms import Symptoms, read_symptoms
 from microos.monitor._usage import ResourceUsage, UsageAndSymptoms
 from microos.settings import MonitorSettings, SyncSettings
+from microos.sync._ages import LeaseAges
 from microos.sync._lock import Sync
 from microos.sync._messages import LockUsage
 from microos.task._inspector import TaskInspector, TaskReading
@@ -67,11 +69,13 @@ class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
 
     kernel: Kernel
     auth: Auth
+    buckets: Buckets
     discovery: Discovery
-    events: Events
+    events: EventParts
     history: History
     inventory: Inventory
     kv: Kv
+    lease_ages: LeaseAges
     reports: HealthReports
     sync: Sync
     task_inspector: TaskInspector
@@ -205,7 +209,7 @@ async def take_snapshot(
 
     async def current_groups() -> tuple[GroupInfo, ...]:
         # Hiding the groups whose topics the caller can't read would give a false all-clear.
-        groups, tasks = await node.events._all_groups(), TaskReading(0.0)
+        groups, tasks = await node.events.all_groups(), TaskReading(0.0)
         fields["groups"] = _with_task_backlogs(groups, tasks)
         if kernel.log.has_leader:
             tasks = fields["tasks"] = await node.task_inspector.summarize_all(timeout)
@@ -225,7 +229,7 @@ async def take_snapshot(
     async def read_durable() -> None:
         if kernel.log.has_leader:
             usage = fields["durable"] = await node.kv.durable_usage(timeout=timeout)
-            fields["unmoved_buckets"] = tuple(filter(node.kv._is_external, usage.buckets))
+            fields["unmoved_buckets"] = tuple(filter(node.buckets.is_external, usage.buckets))
 
     async def read_checks() -> None:
         fields["checks"] = tuple((await node.reports.failing_checks(timeout)).checks)
@@ -248,7 +252,8 @@ async def take_snapshot(
 
     owners: set[NodeId] = set()
     try:
-        ring, store = node.kv._ring(), node.kv.statistics()
+        ring, _ = node.kernel.ring.current()
+        store = node.kv.statistics()
         fields["under_replicated"], fields["is_paused"] = store.under_replicated, bool(ring.paused)
         owners = {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
     except MicroosError as error:
@@ -280,7 +285,7 @@ async def take_snapshot(
         kernel.statistics(),
         tuple(nodes),
         time=clock.wall(),
-        locks=() if kernel.log.is_stale else tuple(node.sync._usage()),
+        locks=() if kernel.log.is_stale else tuple(node.lease_ages.usage()),
         lock_settings=kernel.settings.sync,
         thresholds=kernel.settings.monitor,
         services=node.reports.services(),

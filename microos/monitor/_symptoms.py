@@ -19,7 +19,7 @@ from microos.errors import NoQuorumError, RemoteProtocolError
 from microos.kv._kv import Kv
 from microos.log._recent import LogLine, LogQuery, recent
 from microos.monitor._reachability import MISSING_WINDOW
-from microos.router._router import Router
+from microos.router._routing import Routing
 
 ITEMS_MAX = 64
 """The maximum number of symptoms of each kind in a report."""
@@ -75,7 +75,7 @@ class Symptoms(msgspec.Struct, frozen=True):
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
 
 
-def collect_symptoms(kernel: Kernel, router: Router, kv: Kv) -> Symptoms:
+def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
     """Return this node's symptoms, without any I/O."""
     clock, group = kernel.runtime.clock, kernel.log.group
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
@@ -86,10 +86,10 @@ def collect_symptoms(kernel: Kernel, router: Router, kv: Kv) -> Symptoms:
             store = kv.statistics()
             store_memory = store.bytes_kept / store.bytes_max
     return Symptoms(
-        tuple(router._open_circuits()[:ITEMS_MAX]),
+        tuple(routing.open_circuits()[:ITEMS_MAX]),
         _rejected(kernel)[:ITEMS_MAX],
         reported_lines(lines, clock.wall()),
-        bool(router._missing_services(clock.now() - MISSING_WINDOW)),
+        bool(routing.missing_services(clock.now() - MISSING_WINDOW)),
         store_memory,
         *((0.0, 0.0) if group is None else group.disk_latency),
         tuple(kernel.engines.report())[:ITEMS_MAX],

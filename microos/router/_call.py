@@ -137,7 +137,7 @@ class CallDispatcher:
         only: InstanceSelector | None,
         streams: CallerStreams | None,
     ) -> Any:
-        """Make a call and return its result. See `Router._call` for arguments and errors."""
+        """Make a call and return its result. See `Routing.call` for arguments and errors."""
         now = self._scheduler.now()
         deadline = self._deadline(contract, timeout, now)
         name, shared = contract.name, self._shared

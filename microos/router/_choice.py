@@ -19,7 +19,7 @@ from types import TracebackType
 from microos._base import shared_state
 from microos._base.clock import Clock
 from microos._base.urls import redact_urls
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.errors import MicroosError, UnavailableError
 from microos.router._explain import rank
 from microos.router._pick import Candidate
@@ -137,3 +137,8 @@ class SelectedInstance:
             elapsed = now - attempt.since
             attempt.record_response(LoadReport(0, int(elapsed * 1e6), 1), now, self._status_error)
         attempt.close()
+
+
+def count_as_error(choice: SelectedInstance, error: MicroosError) -> None:
+    """Count a response as an error in the metrics, without holding it against the instance."""
+    choice._status_error = error

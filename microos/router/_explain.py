@@ -7,7 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base.types import is_in_region
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.router._breaker import NO_PENALTIES, CircuitState
 from microos.router._pick import Candidate
 from microos.router._view import EndpointView

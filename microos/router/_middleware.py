@@ -35,7 +35,7 @@ from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.incoming import NO_METADATA
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._telemetry.span_recorder import OpenSpan, RecordedSpan
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.router._selection import InstanceSelector
 
 KINDS = ("call", "attempt", "handler")

@@ -34,15 +34,16 @@ from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle
 from microos._telemetry.log_record import log_event
 from microos.config._config import Config
+from microos.config._value import update_unchecked
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
-from microos.router._router import Router
+from microos.router._routing import Routing
 from microos.router._split import SplitOutcomes
 
 DOCUMENT, NAMESPACE = "routes", "microos"
 
 OUTCOMES_ENDPOINT = "microos.outcomes"
-"""The internal endpoint on which every node serves `Router._outcomes()`."""
+"""The internal endpoint on which every node serves `Routing.split_outcomes()`."""
 
 ANALYSIS_INTERVAL = 1.0
 """Seconds between comparisons of the canary's error rate with that of the other versions."""
@@ -73,10 +74,10 @@ class Routes(Handle):
         {}
     """
 
-    def __init__(self, kernel: Kernel, router: Router, config: Config) -> None:
+    def __init__(self, kernel: Kernel, routing: Routing, config: Config) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._router = router
+        self._routing = routing
         self._config = config
         self._value = config.value(DOCUMENT, TrafficSplits, namespace=NAMESPACE)
         kernel.calls.serve(OUTCOMES_ENDPOINT, self._serve_outcomes)
@@ -137,7 +138,7 @@ class Routes(Handle):
             return {**others, service: new_shares} if new_shares else others
 
         await self._value.update(change, timeout=timeout)
-        self._router._split(self.all())  # The caller's next call could overtake the watch.
+        self._routing.set_splits(self.all())  # The caller's next call could overtake the watch.
 
     async def _run(self) -> None:
         """Keep the router's splits up to date, and roll back failing canaries."""
@@ -145,7 +146,7 @@ class Routes(Handle):
             while True:
                 wait = ANALYSIS_INTERVAL if self.all() else inf
                 with self._clock.timeout_at(self._clock.now() + wait):
-                    self._router._split(_parse_splits((await anext(states)).value))
+                    self._routing.set_splits(_parse_splits((await anext(states)).value))
                     continue
                 if self._runs_canary_analysis():
                     await self._compare()
@@ -157,7 +158,7 @@ class Routes(Handle):
         return min(alive, default="") == self._kernel.node_id
 
     async def _serve_outcomes(self, call: IncomingCall) -> bytes:
-        return encode(self._router._outcomes())
+        return encode(self._routing.split_outcomes())
 
     async def _compare(self) -> None:
         """Collect call and error counts from all nodes, and roll back any failing versions."""
@@ -192,7 +193,7 @@ class Routes(Handle):
             return {**splits, service: reduced} if splits.get(service) == shares else splits
 
         try:
-            splits = await self._value._update(change, ANALYSIS_INTERVAL)
+            splits = await update_unchecked(self._value, change, ANALYSIS_INTERVAL)
         except MicroosError:
             return  # The next analysis will try again.
         if splits.get(service) == reduced:

@@ -8,7 +8,7 @@ from typing import Literal
 import msgspec
 
 from microos._base.arguments import require_str
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 
 Fallback = Literal["none", "any"]
 """Whether a call fails (`"none"`) or uses any instance (`"any"`) if no matching one is usable."""

@@ -26,7 +26,7 @@ import msgspec
 
 from microos._base.hashing import u64
 from microos._base.types import RandomSource
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.router._selection import ANY, InstanceSelector
 from microos.rpc.metadata import Metadata
 

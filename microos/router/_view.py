@@ -21,7 +21,7 @@ from microos._base import shared_state
 from microos._base.fields import closest_name
 from microos._base.types import RandomSource, is_in_region
 from microos._telemetry.durations import SpanDurations
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.errors import (
     CircuitOpenError,
     MicroosError,

@@ -10,7 +10,7 @@ import msgspec
 from microos._execution.current_node import hosting_node
 from microos._execution.portal.proxy import handle_of
 from microos._execution.portal.threads import after_abandoned
-from microos._security.access import Identity, _acting, acting_as
+from microos._security.access import Identity, _acting, acting_as, end_acting
 from microos.router._call import HandlerDeadline, current_deadline
 
 T_co = TypeVar("T_co", covariant=True)
@@ -166,4 +166,4 @@ class call_context(HandlerDeadline):
     def _end(self) -> None:
         self.call = None
         if self._acting is not None:
-            self._acting._end()
+            end_acting(self._acting)

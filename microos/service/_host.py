@@ -17,6 +17,7 @@ from microos._endpoints.types import is_async
 from microos._execution.portal.front_ends import FrontEnds
 from microos._execution.portal.proxy import SameLoopAdapter, adapt_middleware
 from microos._telemetry.durations import SpanDurations
+from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.errors import RejectedError
 from microos.event._record import Event
@@ -44,6 +45,7 @@ class ServiceHost:
         self,
         kernel: Kernel,
         discovery: Discovery,
+        catalog: ServiceCatalog,
         checks: CheckRunner,
         leader_tasks: LeaderTasks,
         front_ends: FrontEnds,
@@ -77,7 +79,7 @@ class ServiceHost:
             entropy=kernel.runtime.entropy,
             settings=kernel.settings.rpc,
             access=kernel.access,
-            instances=discovery._count_recent,
+            instances=catalog.count_recent,
         )
         self._serve(services)
         self._schedule(services, application, threads)

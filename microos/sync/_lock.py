@@ -47,7 +47,6 @@ from microos._execution.handle import Handle, any_thread
 from microos._execution.watch import Watch, WatchRegistry
 from microos._security.access import AuditContext
 from microos._telemetry.durations import SpanDurations
-from microos._telemetry.metric_registry import MetricFamily
 from microos.errors import (
     LeaseLostError,
     LimitError,
@@ -59,6 +58,7 @@ from microos.errors import (
 )
 from microos.raft.composite import MachineRestored
 from microos.settings import SyncSettings
+from microos.sync._ages import LeaseAges
 from microos.sync._machine import LockMachine, require_force_release
 from microos.sync._messages import (
     LEADERS,
@@ -72,12 +72,10 @@ from microos.sync._messages import (
     LockLost,
     LockOwner,
     LockReleased,
-    LockUsage,
     LockWaiter,
     ReleaseLock,
     lock_resource,
 )
-from microos.sync._metrics import lock_metrics
 
 RELEASE_TIMEOUT = 5.0
 """Seconds that `Lock.__aexit__` waits for the release to be committed.
@@ -178,11 +176,19 @@ class Sync(Handle):
         True
     """
 
-    def __init__(self, kernel: Kernel, settings: SyncSettings, node: str) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        settings: SyncSettings,
+        node: str,
+        machine: LockMachine,
+        ages: LeaseAges,
+    ) -> None:
         """Follow the lock state machine. `node` is the name of this node."""
         self._kernel = kernel
         self._node = node
-        self._machine = LockMachine()
+        self._machine = machine
+        self._ages = ages
         kernel.machines.register(self._machine, self._on_event)
         kernel.machines.audit_trails.append(lambda: self._machine.audit)
         self._settings = settings
@@ -195,11 +201,8 @@ class Sync(Handle):
         """The open `watch_leader` iterators, by election name."""
         self._leaders = self._machine.leaders() if kernel.local.is_untrusted else {}
         """On an untrusted client, the leaders in the previous view."""
-        self._log_time_offset: float | None = None
-        """Raft log time minus this node's clock in seconds, once it has witnessed a grant."""
         kernel.access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
-        kernel.telemetry.add_cluster_metrics("locks", self._collect_metrics)
 
     @any_thread
     def lock(
@@ -422,30 +425,10 @@ class Sync(Handle):
         """
         return self._watches.watch(name, lambda: self.leader_of(name))
 
-    def _usage(self) -> list[LockUsage]:
-        """Return the age of every lease that this node knows, without authorizing the caller."""
-        clock, offset = self._kernel.runtime.clock, self._log_time_offset
-        log_time, group = None, self._kernel.log.group
-        if offset is not None and group is not None:
-            # The last grant may have been applied late, for example after a partition.
-            self._log_time_offset = max(offset, group.machines.time / 1e6 - clock.now())
-            log_time = (clock.now() + self._log_time_offset) * 1e6
-        return self._machine.usage(log_time, clock.wall())
-
-    async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
-        if self._kernel.log.is_stale:
-            raise NoQuorumError(
-                "the lock table may be stale because this node has no leader or is catching up"
-            )
-        return lock_metrics(self._usage())
-
     # Used by `Lock`.
 
     def _on_event(self, event: object) -> None:
-        if isinstance(event, LockGranted) and self._kernel.log.caught_up.is_set():
-            # With wall clocks, a skewed owner would make a busy lock look stuck.
-            now = self._kernel.runtime.clock.now()
-            self._log_time_offset = self._machine.granted_at / 1e6 - now
+        self._ages.observe(event)
         if (
             isinstance(event, LockGranted | LockFreed | LockLost)
             and event.token
@@ -458,7 +441,6 @@ class Sync(Handle):
             case LockLost() if lock := self._locks.get((event.session, event.owner)):
                 lock._on_revoked()
             case MachineRestored():
-                self._log_time_offset = None  # Log time starts anew in another cluster.
                 for lock in list(self._locks.values()):
                     lock._refresh(self._machine)
                 for name in self._restored_elections():
@@ -856,3 +838,8 @@ class Lock(Handle):
             await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
             retries += 1
         return False
+
+
+def set_holder(lock: Lock, host: str, pid: int) -> None:
+    """Name another process as the holder of a lock that this node will acquire on its behalf."""
+    lock._holder = host, pid

@@ -26,8 +26,8 @@ from microos._cluster.consensus.batches import in_batches
 from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, OverloadedError, RejectedError
-from microos.event._events import Events
 from microos.event._group_machine import GroupChanged
+from microos.event._parts import EventParts
 from microos.event._record import EventRecord, decode_record, key_hash
 from microos.event._topic import TASK_PREFIX
 from microos.raft.diagnostics import BecameLeader
@@ -69,14 +69,14 @@ WARNING_INTERVAL = 600.0
 class TaskScheduler:
     """Runs on every member, and acts while that member is the Raft leader."""
 
-    def __init__(self, store: TaskStore, events: Events) -> None:
+    def __init__(self, store: TaskStore, events: EventParts) -> None:
         self._kernel = kernel = store.kernel
         self._clock = kernel.runtime.clock
         self._settings = kernel.settings.task
         self._store = store
         self._machine = store.machine
         self._events = events
-        self._groups = events._consumer_groups.machine
+        self._groups = events.consumer_groups.machine
         self._audit_at = inf
         """When to look for lost events next, on the node's clock."""
         self._is_new_leader = False
@@ -190,7 +190,7 @@ class TaskScheduler:
             names = dict.fromkeys(task.name for _, task in part)
             records = [_event_of(id, task) for id, task in part]
             try:
-                positions = await self._events._append(
+                positions = await self._events.writer.append(
                     TASK_PREFIX + "due", records, TIMEOUT, is_relayed=True
                 )
             except (RejectedError, OverloadedError) as error:
@@ -232,7 +232,7 @@ class TaskScheduler:
         return published, postponed
 
     def _is_in_broker(self, task: TaskRecord) -> bool:
-        return self._events._writer.is_in_broker(task.name)
+        return self._events.writer.is_in_broker(task.name)
 
     def _warn_if_unknown(self, name: str) -> None:
         self._unclaimed.remove(name)
@@ -248,8 +248,8 @@ class TaskScheduler:
     async def _find_lost(self) -> list[tuple[str, int]]:
         """Return some of the tasks whose events are gone, or that their group has read past."""
         # Only this method's caller records new positions, so none can appear during the search.
-        with self._events._read_timeout("search", TIMEOUT):
-            first = await self._events._failures.oldest_position()
+        with self._events.read_timeout("search", TIMEOUT):
+            first = await self._events.failures.oldest_position()
         if first is None:
             first = 1 << 63
 

@@ -42,7 +42,7 @@ from microos._telemetry.span import Span, TraceDigest, TraceId, TraceQuery, Trac
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember, MemberState
-from microos.kv._kv import Kv
+from microos.kv._buckets import Buckets
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import TraceSettings
 from microos.trace._search import TraceIndex, describe, digest_of, match, propose, rank_candidates
@@ -170,7 +170,7 @@ class Traces(Handle):
     def __init__(
         self,
         kernel: Kernel,
-        kv: Kv,
+        buckets: Buckets,
         settings: TraceSettings,
         name: str,
         service: str,
@@ -180,9 +180,8 @@ class Traces(Handle):
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.telemetry.recorder
-        self._kv = kv
         self._ttl = settings.ttl
-        self._bucket = kv._internal_bucket(BUCKET, list[Span], settings.ttl)
+        self._bucket = buckets.internal(BUCKET, list[Span], settings.ttl)
         """The stored traces."""
         self._index = TraceIndex()
         self._seed = seed_of(BUCKET)
@@ -357,11 +356,6 @@ class Traces(Handle):
         self._index.remove(id)
         self._recorder.forget(id)
         return encode(None)
-
-    async def _ids_with_prefix(self, prefix: str, timeout: float) -> list[str]:
-        """Return the IDs of the traces, stored or still in memory, that start with `prefix`."""
-        responses, _ = await self._match_query.ask(encode(prefix), timeout)
-        return sorted({id for ids in responses.values() for id in ids})
 
     async def _serve_match(self, call: IncomingCall) -> bytes:
         prefix = _decode_prefix(call.body)
@@ -624,3 +618,9 @@ def _trim_spans(spans: list[Span]) -> list[Span]:
 def _check_id(id: str) -> None:
     if not re.fullmatch("[0-9a-f]{32}", id):
         raise ValueError(f"expected a trace ID of 32 hex digits (0-9, a-f), got {id!r}")
+
+
+async def ids_with_prefix(traces: Traces, prefix: str, timeout: float) -> list[str]:
+    """Return the IDs of the traces, stored or still in memory, that start with `prefix`."""
+    responses, _ = await traces._match_query.ask(encode(prefix), timeout)
+    return sorted({id for ids in responses.values() for id in ids})

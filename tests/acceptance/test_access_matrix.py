@@ -83,6 +83,7 @@ from microos.rpc.messages import APPLICATION
 from microos.service import Service
 from microos.task._machine import ClaimTask, DelayEvent, ReportTask, TaskBatch, TaskMachine
 from microos.task._schedules import AdvanceSchedule, ScheduleSpec
+from microos.trace._traces import ids_with_prefix
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
@@ -381,7 +382,7 @@ RESOURCES = [
         ],
         [
             lambda node: node.traces.delete("6" * 32),
-            lambda node: node.traces._ids_with_prefix("5555", 1.0),
+            lambda node: ids_with_prefix(node.traces, "5555", 1.0),
         ],
         {"trace": {"id": TRACE}, "traces": {"text": SECRET}},
         is_data=False,

@@ -566,7 +566,8 @@ def test_revoking_a_machine_releases_its_locks_immediately() -> None:
                 assert cluster.now < started + 2.0
             await cluster.wait_until(
                 lambda: all(
-                    cluster[attacker].id not in {m.node_id for m in cluster[n].kv._ring().members}
+                    cluster[attacker].id
+                    not in {m.node_id for m in cluster[n]._kernel.ring.current()[0].members}
                     for n in others
                 ),
                 20.0,

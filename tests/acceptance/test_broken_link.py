@@ -136,7 +136,7 @@ def test_a_member_that_misses_the_first_ring_fails_only_the_keys_that_it_coordin
         while (member := followed(cluster, 3)) == leader:
             cluster.crash(3)
             client = await start_client(cluster, 3)
-        assert not client.kv._ring().revision
+        assert not client._kernel.ring.current()[0].revision
         things = client.kv.bucket("things", int)
         errors: dict[str, str] = {}
 
@@ -151,7 +151,7 @@ def test_a_member_that_misses_the_first_ring_fails_only_the_keys_that_it_coordin
             for key in KEYS:
                 nursery.start_soon(count, key)
 
-        ring, seed = client.kv._ring(), seed_of("things")
+        ring, seed = client._kernel.ring.current()[0], seed_of("things")
         coordinators = {key: ring.current(slot_of(seed, key.encode()))[0].node_id for key in KEYS}
         assert errors.keys() == {key for key in KEYS if coordinators[key] == cluster[member].id}
         assert 0 < len(errors) < len(KEYS)

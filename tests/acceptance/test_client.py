@@ -65,7 +65,9 @@ def test_a_client_uses_every_feature_but_owns_no_replicas_and_never_votes() -> N
         for node in cluster.nodes:
             statistics = node.statistics()
             assert client.name not in (*statistics.voters, *statistics.learners)
-            assert client.id not in {owner.node_id for owner in node.kv._ring().holdings}
+            assert client.id not in {
+                owner.node_id for owner in node._kernel.ring.current()[0].holdings
+            }
         assert client.statistics().role == "client"
 
     run_cluster(scenario, 4, seed=31, first=3, services=work)

@@ -11,7 +11,7 @@ import pytest
 from microos._base.codec import encode
 from microos._base.types import Address
 from microos._node.node import Node
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.service._service import Service
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.network import PPM, FaultProfile

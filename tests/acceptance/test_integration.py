@@ -252,7 +252,7 @@ def test_operations_cancelled_at_random_times_leak_nothing(seed: int) -> None:
         assert all(run.ended < trio.current_time() for run in work.runs)
         for node in cluster.nodes:
             node._kernel.calls.check()
-            node.router._check()
+            node.router._routing.check()
             core = node.kv._driver.core
             assert core.in_flight == 0
             assert {i.in_flight for i in node.router.statistics().instances} <= {0}

@@ -54,7 +54,7 @@ def test_every_node_of_a_large_cluster_can_do_everything() -> None:
         assert len(seen) == sum(range(13))
         observer = next(n for n in cluster.nodes if n.statistics().role == "observer")
         assert observer.statistics().ready
-        owners = {owner.node_id for owner in observer.kv._ring().holdings}
+        owners = {owner.node_id for owner in observer._kernel.ring.current()[0].holdings}
         assert {node.id for node in cluster.nodes} == owners
 
     run_cluster(scenario, 12, seed=51, settings=SETTINGS, services=work)

@@ -76,7 +76,7 @@ def test_both_regions_keep_working_through_a_partition_and_lose_nothing(seed: in
         await cluster.wait_until(lambda: sorted(voters().values()) == [2, 3], 60.0)
         # Config and locks need a quorum of voters, which only `major` has.
         major, minor = (cluster.regions()[region] for region, _ in voters().most_common())
-        for [row] in cluster[0].kv._ring().replica_sets:
+        for [row] in cluster[0]._kernel.ring.current()[0].replica_sets:
             assert len(regions_of(cluster, [owner.node_id for owner in row])) == 2
         await call_from_all(cluster)
         assert await put(cluster, minor[0], 0) == {*KEYS}

@@ -56,7 +56,7 @@ def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
         async def scenario(cluster: Cluster) -> None:
             work = Work(0, 1, 2, 3, 4)
             await work.wait_until_known(cluster)
-            endpoint = cluster[0].router._endpoint(AGAIN.name)
+            endpoint = cluster[0].router._routing.endpoint(AGAIN.name)
             counted = cluster.count_frames()
             for number in range(100):
                 if picking:

@@ -173,7 +173,9 @@ def test_an_instance_that_fails_two_callers_is_avoided_by_a_third(reporters: int
                 own = partial(tuple[int], (caller,))
                 nursery.start_soon(partial(calls.make, cluster, own, rate=50, until=stop))
             if reporters:
-                await cluster.wait_until(lambda: bool(cluster[2].router._reports._others), 2.0)
+                await cluster.wait_until(
+                    lambda: bool(cluster[2].router._routing._reports._others), 2.0
+                )
             found = await concurrent_calls(cluster, 2, 100, work)
             stop.set()
 

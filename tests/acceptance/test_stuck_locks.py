@@ -237,6 +237,6 @@ def test_a_node_that_applied_the_grant_late_knows_the_age_of_the_lock() -> None:
         cluster.heal()
         await cluster.wait_until(lambda: bool(cluster[late].sync.owners()), 30.0)
         await cluster.sleep(1.0)
-        assert cluster[late].sync._usage()[0].age > 39
+        assert cluster[late].sync._ages.usage()[0].age > 39
 
     run_cluster(scenario, 3)

@@ -104,14 +104,14 @@ def test_a_leader_that_crashes_right_after_publishing_causes_no_duplicates() -> 
         await cluster.ready()
         leader = cluster.leader()
         events, other = cluster[leader].events, cluster[(leader + 1) % 3]
-        append, has_published = events._append, trio.Event()
+        append, has_published = events._parts.writer.append, trio.Event()
 
         async def append_and_hang(*arguments: Any, **options: Any) -> Any:
             await append(*arguments, **options)
             has_published.set()
             await trio.sleep_forever()
 
-        events._append = append_and_hang
+        events._parts.writer.append = append_and_hang  # type: ignore[method-assign]
         due = other._kernel.runtime.clock.wall() + 1.0
         handle = await other.tasks.enqueue(send, 1, at=due)
         await other.events.topic("reminder").publish("call Ann", at=due)
@@ -414,7 +414,7 @@ def test_a_long_task_does_not_stall_a_partition_that_is_moving_to_a_new_worker()
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        tasks, groups = cluster[0].tasks, cluster[0].events._consumer_groups.machine.groups
+        tasks, groups = cluster[0].tasks, cluster[0].events._parts.consumer_groups.machine.groups
         for _ in range(20):
             await tasks.enqueue(wait, 20.0)
         await cluster.sleep(1.0)

@@ -225,7 +225,7 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         await member.events.topic("order.placed").publish(2)
         await cluster.sleep(5.0)
         assert sorted(handled) == [("billing", 1), ("billing", 2), ("squatter", 1)]
-        assert [each.core for each in squatter.events._consumer_groups.consumers] == [None]
+        assert [each.core for each in squatter.events._parts.consumer_groups.consumers] == [None]
 
         monkeypatch.setattr(limits, "CLIENT_GROUPS_MAX", 1)
         monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", 1)

@@ -102,7 +102,11 @@ async def grant(member: Node, client: Node, *scopes: str) -> None:
 
 def state_of(client: Node) -> bytes:
     """Return the config, locks and consumer groups that a client holds."""
-    machines = client.config._machine, client.sync._machine, client.events._consumer_groups.machine
+    machines = (
+        client.config._machine,
+        client.sync._machine,
+        client.events._parts.consumer_groups.machine,
+    )
     plaintexts = client.config._machine.plaintexts.values()
     return b"".join([*(machine.snapshot() for machine in machines), *plaintexts])
 
@@ -175,7 +179,7 @@ def test_only_clients_that_may_read_a_document_see_and_veto_proposals() -> None:
         cluster[1].config.value("shop.name", optional)
 
         async def errors(value: Any) -> Any:
-            found, missing = await cluster[0].config._check_write(
+            found, missing = await cluster[0]._features.config_edits.check_write(
                 "shop.limit", value, if_version=None, secret=True, timeout=2.0
             )
             return [error.path for error in found], missing
@@ -364,7 +368,7 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
             join("shipping", "order.paid"),
             join("shipping", "order.paid", "orders"),
             intruder._kernel.log.execute(GroupMachine, DeleteGroup("shipping"), timeout=5.0),
-            intruder.events._publish_dead_letter("shipping", DeadLetter(paid, 1, "forged")),
+            intruder.events._parts.publish_dead_letter("shipping", DeadLetter(paid, 1, "forged")),
         )
         assert await orders.events.retry("order.paid") == 1
         await cluster.wait_until(lambda: handled.count(13) == 2, 5.0)

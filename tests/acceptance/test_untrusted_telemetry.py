@@ -16,8 +16,8 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._security.access import ADMIN, ADMIN_READ
 from microos.errors import UnauthorizedError
 from microos.metrics import Counter
-from microos.metrics._metrics import METRICS
 from microos.metrics._prometheus import render_cluster
+from microos.metrics._reporter import METRICS
 from microos.metrics._reports import MetricRequest
 from microos.metrics._traffic import CHECKPOINT
 from microos.service import Service
@@ -134,6 +134,8 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
         )
         orders.inc()
         assert (await member.metrics.cluster("orders")).value == 8
-        assert "payments" not in render_cluster(await member.metrics._scrape("scrape", 1.0))
+        assert "payments" not in render_cluster(
+            await member.metrics._reporter.scrape(MetricRequest("scrape"), 1.0)
+        )
 
     run_cluster(scenario, 3, settings=SETTINGS, services=services, first=0)

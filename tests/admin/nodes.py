@@ -42,7 +42,8 @@ from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource
 from microos.config._secrets import SecretsMode
 from microos.config._value import ConfigErrorDetail
-from microos.discovery._discovery import Heartbeat, Instance, InstanceChange, changes_between
+from microos.discovery._discovery import Heartbeat
+from microos.discovery._instance import Instance, InstanceChange, changes_between
 from microos.errors import (
     ConflictError,
     LeaseLostError,
@@ -108,7 +109,7 @@ class FakeConfig:
         await self._ask(timeout)
         return self.read(path)
 
-    async def _check_write(
+    async def check_write(
         self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
     ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
         """Reject a limit that isn't a number."""
@@ -216,7 +217,7 @@ class FakeKv:
             raise ValueError("a bucket has a name")
         return self.buckets.setdefault(name, FakeBucket())
 
-    def _ring(self) -> Ring:
+    def ring(self) -> Ring:
         a, b, dead = (ReplicaOwner(NodeId(letter * 32), BootId(1)) for letter in "abd")
         members = (RingMember(a.node_id, a.boot, weight=2, zone="z"), RingMember(b.node_id, b.boot))
         state = RingState(
@@ -330,7 +331,7 @@ class FakeSync:
             found.append(LockOwner(namespace, name, "a", token, 0.0, 2, session, 1))
         return tuple(found)
 
-    def _usage(self) -> list[LockUsage]:
+    def usage(self) -> list[LockUsage]:
         return [LockUsage(owner, 5.0, 0.0, 0) for owner in self.owners()]
 
     def waiters(self, name: str, *, namespace: str, limit: int) -> tuple[LockWaiter, ...]:
@@ -369,11 +370,14 @@ class FakeNode:
         self.state: dict[str, object] = {}
         """Overrides for the fields of `statistics()`."""
         shutdown = SimpleNamespace(leave_confirmed=SimpleNamespace(set=self._confirm_left))
-        self._kernel = SimpleNamespace(http_address="", shutdown=shutdown)
+        ring = SimpleNamespace(current=lambda: (self.kv.ring(), None))
+        self._kernel = SimpleNamespace(http_address="", ring=ring, shutdown=shutdown)
         self._features = SimpleNamespace(
             kernel=self._kernel,
             calls=SimpleNamespace(start_json=self._start_json),
+            config_edits=self.config,
             health_reports=self.monitor,
+            lease_ages=self.sync,
         )
 
     async def leave(self) -> None:

@@ -17,10 +17,13 @@ from microos._base.clock import SystemClock
 from microos._base.types import Index, SessionId, Term
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.kernel import Kernel
+from microos._execution.handle import run_inline
 from microos._security.access import Authorizer
 from microos._security.keyring import Keyring
 from microos.config._config import Config, ConfigItem
 from microos.config._machine import ConfigMachine
+from microos.config._resolver import ConfigResolver
+from microos.config._value import DeclaredValues
 from microos.errors import RejectedError
 from microos.raft.entry import CommandStamp
 from microos.settings import Settings
@@ -56,7 +59,9 @@ class OneNode:
         self.members = self.calls = self.telemetry = self.tasks = self
         self.machines = self.log = self.shutdown = self.local = self
         self.reencryption = SimpleNamespace(register=lambda task: None)
-        self.config = Config(cast(Kernel, self), "a")
+        kernel = cast(Kernel, self)
+        resolver = ConfigResolver(kernel, "a", ())
+        self.config = Config(kernel, resolver, DeclaredValues(kernel, resolver, run_inline))
 
     def register(self, machine: ConfigMachine, on_event: Any) -> None:
         self._machine = machine

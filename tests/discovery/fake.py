@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._cluster.kernel import Kernel
+from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.gossip.members import GossipMember, MemberState
 from microos.settings import Settings
@@ -53,7 +54,8 @@ class Members:
         self._members: dict[str, GossipMember] = {}
         # This object stands in for every part of the kernel.
         self.members = self.telemetry = self
-        self.discovery = Discovery(cast(Kernel, self))
+        kernel = cast(Kernel, self)
+        self.discovery = Discovery(kernel, ServiceCatalog(kernel))
 
     def on_change(self, on_change: Any) -> None:
         self._on_change = on_change

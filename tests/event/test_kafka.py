@@ -226,7 +226,7 @@ async def test_rebalances_under_load_neither_repeat_nor_reorder_events(kafka: st
             await ledger.progress()
             for _ in range(2):
                 async with client_of(member, ledger.service) as other:
-                    consumer = other.events._consumer_groups.consumers[-1]
+                    consumer = other.events._parts.consumer_groups.consumers[-1]
                     await until(lambda: consumer.core and consumer.core.partitions)  # noqa: B023
                     await ledger.progress()
             nursery.cancel_scope.cancel()
@@ -251,7 +251,7 @@ async def test_a_failing_key_holds_back_the_offset_and_bounds_memory(kafka: str)
         await member.events.topic("order.placed", int).publish_many(range(total), keys=keys)
         async with client_of(member, shop) as node:
             await until(lambda: handled == [0, 2, 3] and len(attempts) == 2)
-            core: Any = node.events._consumer_groups.consumers[-1].core
+            core: Any = node.events._parts.consumer_groups.consumers[-1].core
             assert core.backlog(0) < 2 * BACKLOG_MAX
         broker: Any = member.events._broker
         assert [each.offset for each in broker._cluster.committed("shop").values()] == [1]

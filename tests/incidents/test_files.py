@@ -14,6 +14,7 @@ import yaml
 
 from microos._cli.commands import cli
 from microos.metrics._prometheus import render_cluster
+from microos.metrics._reports import MetricRequest
 from tests.incidents.prometheus import DEPLOY, dashboard, dashboard_queries
 from tests.servers.programs import program
 from tests.sim.scenario import Cluster, run_cluster
@@ -73,7 +74,9 @@ def test_the_rules_use_only_metrics_and_checks_that_exist() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        exported = render_cluster(await cluster[0].metrics._scrape("scrape", 1.0))
+        exported = render_cluster(
+            await cluster[0].metrics._reporter.scrape(MetricRequest("scrape"), 1.0)
+        )
 
         used = set(re.findall(r"\bmicroos_\w+", expressions))
         assert used <= set(re.findall(r"(?m)^# TYPE (\w+)", exported))

@@ -35,6 +35,7 @@ from microos.errors import (
     RejectedError,
 )
 from microos.kv._bucket import Bucket
+from microos.kv._buckets import Buckets
 from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
 from microos.kv._kv import Kv
@@ -113,7 +114,8 @@ class Local:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))
         kernel = SimpleNamespace(access=Authorizer("", lambda denial: None), runtime=runtime)
         durable = cast(Any, SimpleNamespace(declared=DurableNames()))
-        return Kv(cast(Kernel, kernel), cast(StoreDriver, self), durable, DataLossMachine(), 5.0)
+        buckets = Buckets(cast(Kernel, kernel), cast(StoreDriver, self), durable, 5.0)
+        return Kv(cast(Kernel, kernel), buckets, DataLossMachine())
 
     def bucket(self, type: Any = Any, name: str = "things", **options: Any) -> Bucket[Any]:
         return self.kv().bucket(name, type, **options)

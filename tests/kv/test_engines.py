@@ -72,8 +72,8 @@ async def admin(node: microos.Node, name: str, **arguments: Any) -> Any:
 
 
 def engine_of(node: microos.Node, bucket: str = "any") -> Any:
-    assert node.kv._engines is not None
-    return node.kv._engines.engine_of(bucket)
+    assert node.kv._buckets._engines is not None
+    return node.kv._buckets._engines.engine_of(bucket)
 
 
 @pytest.fixture(params=CACHES)
@@ -351,7 +351,7 @@ async def test_a_server_that_evicts_only_stores_values_that_may_be_lost(name: st
         url = server.url.partition("?")[0]
         async with opened({"backend": url, "backends": {"lossy": f"{url}?evict=true"}}) as node:
             stock = node.kv.bucket("stock", int)
-            await node.kv._ends_of_move("stock", False, False)[1].put("book", 1)
+            await node.kv._buckets.ends_of_move("stock", False, False)[1].put("book", 1)
             for write in (
                 partial(stock.put, "k", 1),
                 partial(stock.put_many, {"k": 1}),
@@ -380,7 +380,7 @@ async def test_the_member_enforces_the_policy_for_an_untrusted_client(redis_url:
 
         await member.kv.bucket("secret").put("k", 1)
         await member.kv.bucket("prices").put("k", 1)
-        await member.kv._ends_of_move("was-durable", False, True)[1].put("k", 1)
+        await member.kv._buckets.ends_of_move("was-durable", False, True)[1].put("k", 1)
 
         async with opened({}, **await joining()) as unaware:
             for name, durable in (("prices", False), ("prices", True), ("was-durable", True)):
@@ -568,7 +568,9 @@ async def test_a_move_can_be_repeated_but_fails_for_a_mistyped_bucket(
     redis_url: str, destination: str
 ) -> None:
     async with opened({"backend": private(redis_url)}) as node:
-        await node.kv._ends_of_move("carts", destination == "engine", False)[0].put("ann", 1)
+        await node.kv._buckets.ends_of_move("carts", destination == "engine", False)[0].put(
+            "ann", 1
+        )
 
         for moved in (1, 0):
             report = await admin(node, "kv.move", bucket="carts", destination=destination)
@@ -584,7 +586,7 @@ async def test_keys_move_in_both_directions_with_their_ttls(
     monkeypatch.setattr("microos.kv._move.BATCH_SIZE", 40)
     async with opened({"backend": private(redis_url)}) as node:
         engine_of(node).page_max = 45
-        external, embedded = node.kv._ends_of_move("carts", False, durable)
+        external, embedded = node.kv._buckets.ends_of_move("carts", False, durable)
         values: dict[Any, int] = {b"\xff%d" % n: n for n in range(50)}
         await embedded.put_many(values)
         await embedded.put("ttl", 1, ttl=1000.0)
@@ -617,7 +619,7 @@ async def test_a_move_keeps_a_key_that_changes_while_it_is_copied(
     redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened({"backend": private(redis_url)}) as node:
-        source, destination = node.kv._ends_of_move("carts", True, False)
+        source, destination = node.kv._buckets.ends_of_move("carts", True, False)
         await source.put("ann", 1)
         write = destination._write
 
@@ -636,7 +638,7 @@ async def test_a_move_with_an_unconfirmed_write_asks_to_be_repeated(
     redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened({"backend": private(redis_url)}) as node:
-        source, destination = node.kv._ends_of_move("carts", True, False)
+        source, destination = node.kv._buckets.ends_of_move("carts", True, False)
         await source.put("ann", 1)
 
         async def write(*_: Any, **options: Any) -> None:
@@ -654,7 +656,7 @@ async def test_doctor_reports_a_durable_bucket_until_it_has_been_moved(redis_url
         return [each.subject for each in findings if each.check == "unmoved_bucket"]
 
     async with opened({"backends": {"stock": private(redis_url)}}) as node:
-        await node.kv._ends_of_move("stock", False, True)[1].put("book", 1)
+        await node.kv._buckets.ends_of_move("stock", False, True)[1].put("book", 1)
         await node.kv.bucket("embedded", durable=True).put("book", 1)
         assert await unmoved() == ["stock"]
         await admin(node, "kv.move", bucket="stock", destination="engine")

@@ -37,7 +37,7 @@ def test_a_write_that_reaches_an_owner_late_expires_on_time(pause: float) -> Non
         await ready(cluster)
         late = (cluster.leader() + 1) % 3
         writer = cluster[(late + 1) % 3]
-        ring = writer.kv._ring()
+        ring = writer._kernel.ring.current()[0]
         # Delays are measured against earlier messages. The next test covers the first contact.
         await writer.kv.bucket("contact", int).put("a", 1)
         await cluster.sleep(0.1)
@@ -66,7 +66,7 @@ def test_an_owner_whose_first_messages_are_all_late_does_not_restart_ttls() -> N
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         late, keys = (cluster.leader() + 1) % 3, [*"abcdefgh"]
-        assert not cluster[late].kv._ring().revision
+        assert not cluster[late]._kernel.ring.current()[0].revision
         cluster.pause(late, 4.0)
         await cluster[(late + 1) % 3].kv.bucket("b", int).put_many(dict.fromkeys(keys, 1), ttl=1.0)
         await cluster.sleep(4.1)

@@ -13,6 +13,7 @@ from microos._cluster.membership.ring_ownership import NUMBER
 from microos._security.access import Authorizer
 from microos.errors import ConflictError, RejectedError
 from microos.gossip.members import GossipMember, MemberState
+from microos.kv._buckets import Buckets
 from microos.kv._kv import Kv
 from microos.raft.machine import CommandRejected
 from microos.ring.epochs import (
@@ -82,7 +83,8 @@ def member(node_id: NodeId, boot: int) -> RingMember:
 
 def kv_on(kernel: FakeKernel) -> Kv:
     unused = cast(Any, None)
-    return Kv(cast(Any, kernel), unused, unused, unused, 5.0)
+    buckets = Buckets(cast(Any, kernel), unused, unused, 5.0)
+    return Kv(cast(Any, kernel), buckets, unused)
 
 
 @pytest.mark.parametrize("name", ["c", C])
@@ -138,4 +140,4 @@ async def test_a_rejection_by_the_ring_is_raised() -> None:
 def test_the_ring_is_the_one_that_the_node_has_applied() -> None:
     kernel = FakeKernel()
 
-    assert kv_on(kernel)._ring() == kernel.state.ring()
+    assert kv_on(kernel)._kernel.ring.current()[0] == kernel.state.ring()

@@ -78,7 +78,9 @@ def test_small_slots_move_concurrently() -> None:
         values = await fill(cluster, 3000, b"x")
         cluster.set_fault_profile(latency=0.01)
         await start(cluster, 1)
-        await cluster.wait_until(lambda: len(cluster[1].kv._ring().members) == 2, 30.0)
+        await cluster.wait_until(
+            lambda: len(cluster[1]._kernel.ring.current()[0].members) == 2, 30.0
+        )
 
         # This takes 1.5 to 2.6 s depending on the seed, and 17 s with four transfers at a time.
         await cluster[1].wait_ready(3.5)
@@ -121,7 +123,9 @@ def test_a_node_that_starts_after_a_crash_waits_until_the_lost_replicas_are_repl
 
         await cluster[4].wait_ready(120.0)
 
-        assert all(owner.node_id != crashed for owner in cluster[4].kv._ring().holdings)
+        assert all(
+            owner.node_id != crashed for owner in cluster[4]._kernel.ring.current()[0].holdings
+        )
 
     run_cluster(scenario, 5, first=4, settings=SLOW)
 

@@ -143,7 +143,7 @@ def test_the_owner_decides_about_every_operation(durable: bool) -> None:
         member, client = cluster[0], cluster[3]
         for name in expected:
             await member.kv.bucket(name, int, durable=durable).put("k", 1)
-        await member.kv._internal_bucket("microos.own", int).put("k", 1)
+        await member.kv._buckets.internal("microos.own", int).put("k", 1)
         await enforce(cluster, "kv.*/rw", "kv.read/r", "kv.write/w", "kv.*/microos.*")
 
         for label, (needs, operation) in OPERATIONS.items():
@@ -315,7 +315,7 @@ def test_a_client_cannot_choose_versions_reach_replicas_or_harm_an_owner() -> No
 @pytest.mark.parametrize("operation", ["put", "incr", "incr that another owner denies"])
 def test_a_write_whose_response_is_lost_is_neither_repeated_nor_misreported(operation: str) -> None:
     async def scenario(cluster: Cluster) -> None:
-        owners = cluster[0].kv._ring().current(slot_of(seed_of("b"), b"k"))
+        owners = cluster[0]._kernel.ring.current()[0].current(slot_of(seed_of("b"), b"k"))
         first = [node.id for node in cluster.nodes].index(owners[0].node_id)
         theirs, own = (cluster[n].kv.bucket("b", int, ttl=3600.0) for n in (first, 3))
         await own.put("k", -1)

@@ -18,7 +18,7 @@ from microos.errors import NoQuorumError
 from microos.metrics import Counter, Gauge, Histogram, _ledger, _traffic
 from microos.metrics._metrics import CHECKPOINT_INTERVAL
 from microos.metrics._prometheus import render_cluster
-from microos.metrics._reports import MetricPurpose
+from microos.metrics._reports import MetricPurpose, MetricRequest
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
 from tests.acceptance.test_client import start_client
@@ -42,7 +42,7 @@ def place(node: Node, count: int, city: str = "berlin") -> None:
 
 
 async def scrape(node: Node, purpose: MetricPurpose = "scrape") -> dict[Series, float]:
-    text = render_cluster(await node.metrics._scrape(purpose, 1.0))
+    text = render_cluster(await node.metrics._reporter.scrape(MetricRequest(purpose), 1.0))
     samples = [s for family in text_string_to_metric_families(text) for s in family.samples]
     found = {(each.name, frozenset(each.labels.items())): each.value for each in samples}
     assert len(found) == len(samples)

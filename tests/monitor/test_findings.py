@@ -344,7 +344,7 @@ def test_doctor_reports_a_loss_of_application_data_in_memory(
         await ready(cluster)
         kv = cluster[0].kv
         await kv.bucket("cache", int, evict=True).put("k", 1)
-        await kv._internal_bucket("microos.own", int).put("k", 1)
+        await kv._buckets.internal("microos.own", int).put("k", 1)
         await kv.bucket("stock", int, durable=True).put("k", 1)
         await kv.bucket("carts", int).put("ann", 1)
         if ending == "power loss" or data == "deleted":

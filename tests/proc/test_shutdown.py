@@ -87,8 +87,8 @@ def slow_successor(address: str) -> Iterator[None]:
             lambda: client.kv.bucket("things", bytes).put_many(values), "the keys are written"
         )
     with blocking.open(seeds=[address], settings=SETTINGS.replace(bootstrap="join")) as successor:
-        ring = successor.kv._ring  # type: ignore[attr-defined]
-        eventually(lambda: len(ring().members) == 2, "the successor is in the ring")
+        ring = successor._kernel.ring  # type: ignore[attr-defined]
+        eventually(lambda: len(ring.current()[0].members) == 2, "the successor is in the ring")
         yield
 
 

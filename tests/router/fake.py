@@ -18,6 +18,7 @@ from microos._cluster.runtime import Runtime
 from microos._execution.scheduler import TrioScheduler
 from microos._security.access import Authorizer
 from microos._telemetry.metric_registry import Registry
+from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.discovery._record import ServiceRecord
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
@@ -25,6 +26,7 @@ from microos.gossip.members import GossipMember, MemberState
 from microos.router._middleware import CallMiddleware
 from microos.router._policy import Policy
 from microos.router._router import Router
+from microos.router._routing import Routing
 from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport, ResponseFrame
 from microos.settings import Settings
@@ -269,12 +271,13 @@ def router_on(
 ) -> Router:
     """Return a router on a fake kernel."""
     fake = cast(Kernel, kernel)
-    router = Router(
+    routing = Routing(
         fake,
-        Discovery(fake),
+        Discovery(fake, ServiceCatalog(fake)),
         middleware=middleware,
         timeout=5.0,
     )
+    router = Router(routing)
     if policy is not None:
         router.apply("*", policy)
     return router

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from itertools import count
 
 from microos._telemetry.distribution import nearest_rank
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.errors import CircuitOpenError, UnavailableError, UncertainError
 from microos.router._policy import Policy
 from microos.router._view import EndpointView, RoutedAttempt, ServiceView

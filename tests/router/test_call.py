@@ -53,8 +53,8 @@ LOOK = Endpoint("shop.look", idempotent=True)
 async def fails(router: Router, endpoint: Endpoint = BUY, **kinds: float) -> MicroosError:
     """Call `endpoint`; return the error with which the call fails."""
     with pytest.raises(MicroosError) as caught:
-        await router._call(endpoint, ("hat",), timeout=kinds.get("timeout"))
-    router._check()
+        await router._routing.call(endpoint, ("hat",), timeout=kinds.get("timeout"))
+    router._routing.check()
     return caught.value
 
 
@@ -66,7 +66,7 @@ async def test_a_call_sends_its_arguments_and_returns_the_result(autojump_clock:
     kernel = FakeKernel(range(1, 4))
     router = router_on(kernel)
 
-    assert await router._call(BUY, ("hat", "7")) == "hat/7"
+    assert await router._routing.call(BUY, ("hat", "7")) == "hat/7"
 
     (sent,) = kernel.sent
     assert (sent.endpoint, sent.body, sent.attempt) == ("shop.buy", b"hat/7", 1)
@@ -79,7 +79,7 @@ async def test_arguments_that_cannot_be_encoded_are_rejected_and_not_sent(
     kernel = FakeKernel(range(1, 4))
 
     with pytest.raises(RejectedError, match="expected text") as caught:
-        await router_on(kernel)._call(BUY, (3,))
+        await router_on(kernel)._routing.call(BUY, (3,))
 
     assert caught.value.reason == "bad_request"
     assert kernel.sent == []
@@ -90,7 +90,7 @@ async def test_a_name_without_service_or_function_is_rejected(
     name: str, autojump_clock: MockClock
 ) -> None:
     with pytest.raises(ValueError, match=r"use SERVICE\.FUNCTION"):
-        await router_on(FakeKernel(range(1, 2)))._call(Endpoint(name), ())
+        await router_on(FakeKernel(range(1, 2)))._routing.call(Endpoint(name), ())
 
 
 # Retries.
@@ -156,7 +156,7 @@ async def test_a_single_instance_is_retried_after_a_delay(autojump_clock: MockCl
 
     kernel.default = fails_at_first
 
-    assert await router_on(kernel)._call(BUY, ("hat",)) == "hat"
+    assert await router_on(kernel)._routing.call(BUY, ("hat",)) == "hat"
     assert nodes(kernel) == [1, 1]
     assert kernel.sent[0].at < kernel.sent[1].at <= kernel.sent[0].at + 0.025
 
@@ -176,7 +176,7 @@ async def test_if_all_instances_were_tried_one_that_responded_is_retried(
         kernel.scripts[node(2)] = fails_at_first
         call = Endpoint(idempotent=True)
 
-        assert await router_on(kernel)._call(call, ("hat",), key=str(number)) == "hat"
+        assert await router_on(kernel)._routing.call(call, ("hat",), key=str(number)) == "hat"
         assert nodes(kernel)[2] == 2
 
 
@@ -226,7 +226,7 @@ async def test_calls_rejected_by_draining_instances_move_on_without_a_retry_poli
     router = router_on(kernel, policy=Policy(retry=None))
 
     for _ in range(50):
-        assert await router._call(BUY, ("hat",)) == "hat"
+        assert await router._routing.call(BUY, ("hat",)) == "hat"
 
     # Each rejected at most one call, because draining instances are then avoided.
     assert all(count == 1 for number, count in Counter(nodes(kernel)).items() if number != 5)
@@ -250,11 +250,11 @@ async def test_instances_that_gossip_suspects_are_used_last(autojump_clock: Mock
     router = router_on(kernel)
 
     for _ in range(20):
-        await router._call(BUY, ("hat",))
+        await router._routing.call(BUY, ("hat",))
     assert set(nodes(kernel)) == {3}
     kernel.leave(3)
 
-    assert await router._call(BUY, ("hat",)) == "hat"
+    assert await router._routing.call(BUY, ("hat",)) == "hat"
     assert nodes(kernel)[-1] in (1, 2)
 
 
@@ -264,7 +264,7 @@ async def test_one_failing_instance_fails_no_call(autojump_clock: MockClock) -> 
     router = router_on(kernel)
 
     for _ in range(1000):
-        assert await router._call(BUY, ("hat",)) == "hat"
+        assert await router._routing.call(BUY, ("hat",)) == "hat"
 
     assert nodes(kernel).count(4) < 10
 
@@ -282,7 +282,7 @@ async def test_the_timeout_of_the_caller_overrides_that_of_the_endpoint(
     kernel = FakeKernel(range(1, 2))
     contract = Endpoint(timeout=declared)
 
-    await router_on(kernel)._call(contract, ("hat",), timeout=argument)
+    await router_on(kernel)._routing.call(contract, ("hat",), timeout=argument)
 
     assert kernel.sent[0].deadline == pytest.approx(kernel.sent[0].at + expected)
 
@@ -290,7 +290,7 @@ async def test_the_timeout_of_the_caller_overrides_that_of_the_endpoint(
 async def test_an_infinite_timeout_is_possible(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
 
-    await router_on(kernel)._call(BUY, ("hat",), timeout=math.inf)
+    await router_on(kernel)._routing.call(BUY, ("hat",), timeout=math.inf)
 
     assert kernel.sent[0].deadline == math.inf
 
@@ -300,7 +300,7 @@ async def test_a_timeout_that_is_not_positive_is_rejected(
     timeout: float, autojump_clock: MockClock
 ) -> None:
     with pytest.raises(ValueError, match="timeout must be positive"):
-        await router_on(FakeKernel(range(1, 2)))._call(BUY, ("hat",), timeout=timeout)
+        await router_on(FakeKernel(range(1, 2)))._routing.call(BUY, ("hat",), timeout=timeout)
 
 
 async def test_the_deadline_ends_the_call_and_its_attempts(
@@ -374,7 +374,7 @@ async def test_the_deadline_of_a_handler_limits_its_calls(
     kernel = FakeKernel(range(1, 2))
     token = current_deadline.set(HandlerDeadline(trio.current_time() + left))
 
-    await router_on(kernel)._call(BUY, ("hat",))
+    await router_on(kernel)._routing.call(BUY, ("hat",))
 
     current_deadline.reset(token)
     assert kernel.sent[0].deadline == pytest.approx(kernel.sent[0].at + expected)
@@ -402,7 +402,7 @@ async def test_each_of_three_nested_calls_has_less_time(autojump_clock: MockCloc
         current_deadline.set(HandlerDeadline(sent.deadline))
         await trio.sleep(0.2)
         if len(kernel.sent) < 3:
-            await router._call(BUY, ("on",))
+            await router._routing.call(BUY, ("on",))
         return ResponseFrame(1, LOAD, 0, sent.body)
 
     kernel.default = hop
@@ -415,7 +415,7 @@ async def test_each_of_three_nested_calls_has_less_time(autojump_clock: MockCloc
 async def call_until_deadline(router: Router, timeout: float) -> None:
     """Make a call, and cancel it at its deadline."""
     with trio.move_on_after(timeout):
-        await router._call(BUY, ("on",), timeout=timeout)
+        await router._routing.call(BUY, ("on",), timeout=timeout)
 
 
 async def test_a_call_with_an_uncertain_attempt_ends_uncertain(
@@ -453,28 +453,28 @@ async def test_a_slow_idempotent_call_is_hedged_to_another_instance(
     kernel = FakeKernel(range(1, 4))
     router = router_on(kernel)
     for _ in range(20):
-        await router._call(LOOK, ("hat",))
+        await router._routing.call(LOOK, ("hat",))
     for silent in (1, 2):
         kernel.scripts[node(silent)] = hangs
     kernel.default = slow(0.01)
 
     for _ in range(50):
         began = trio.current_time()
-        assert await router._call(LOOK, ("hat",), timeout=5.0) == "3"
+        assert await router._routing.call(LOOK, ("hat",), timeout=5.0) == "3"
         assert trio.current_time() - began < 0.5
 
     instances = router.statistics().instances
     assert [instance.suspect for instance in instances] == [True, True, False]
     assert all(instance.in_flight == 0 for instance in instances)
     assert router.statistics().endpoints[0].retries == len(kernel.sent) - 70 < 10
-    router._check()
+    router._routing.check()
 
 
 async def test_a_call_that_is_not_idempotent_is_never_hedged(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 4))
     kernel.default = slow(2.0)
 
-    await router_on(kernel)._call(BUY, ("hat",), timeout=2.5)
+    await router_on(kernel)._routing.call(BUY, ("hat",), timeout=2.5)
 
     assert len(kernel.sent) == 1
 
@@ -504,7 +504,7 @@ async def test_the_first_response_to_a_hedged_call_wins(
         began = trio.current_time()
 
         # Until latencies have been measured, the hedge is sent after half the timeout.
-        result = await router._call(LOOK, ("hat",), timeout=3.0)
+        result = await router._routing.call(LOOK, ("hat",), timeout=3.0)
 
         assert trio.current_time() - began == pytest.approx(expected, abs=0.06)
         assert len(kernel.sent) == 2
@@ -519,7 +519,7 @@ async def test_a_hedge_carries_the_token_of_its_call(autojump_clock: MockClock) 
 
     async def look(name: str) -> None:
         with acting_as(Identity(name, frozenset(), token=f"token of {name}")):
-            await router._call(LOOK, (name,), timeout=3.0)
+            await router._routing.call(LOOK, (name,), timeout=3.0)
 
     async with trio.open_nursery() as nursery:
         for name in ("ann", "bob"):
@@ -539,7 +539,7 @@ async def test_a_failed_hedge_does_not_end_the_call(
 
     kernel.default = script
 
-    result = await router_on(kernel)._call(LOOK, ("hat",), timeout=3.0)
+    result = await router_on(kernel)._routing.call(LOOK, ("hat",), timeout=3.0)
 
     assert result == str(int(kernel.sent[0].node_id, 16))
     assert len(kernel.sent) == 3
@@ -552,12 +552,12 @@ async def test_hedges_stay_within_the_budget_when_a_service_becomes_slow(
     kernel.default = slow(0.01)
     router = router_on(kernel)
     for _ in range(100):
-        await router._call(LOOK, ("hat",))
+        await router._routing.call(LOOK, ("hat",))
     kernel.default = slow(1.0)
 
     async with trio.open_nursery() as nursery:
         for _ in range(300):
-            nursery.start_soon(router._call, LOOK, ("hat",))
+            nursery.start_soon(router._routing.call, LOOK, ("hat",))
             await trio.sleep(0.01)
 
     assert 0 < len(kernel.sent) - 400 <= RESERVE + 0.1 * 400
@@ -570,11 +570,11 @@ async def test_a_cancelled_call_cancels_its_hedges(autojump_clock: MockClock) ->
     router = router_on(kernel)
 
     with trio.move_on_after(0.9):
-        await router._call(LOOK, ("hat",), timeout=1.0)
+        await router._routing.call(LOOK, ("hat",), timeout=1.0)
 
     assert len(kernel.sent) == 3
     assert all(instance.in_flight == 0 for instance in router.statistics().instances)
-    router._check()
+    router._routing.check()
 
 
 # Routing by announced endpoints.
@@ -593,7 +593,7 @@ async def test_calls_go_to_the_instances_that_announce_the_endpoint(
     router = router_on(kernel)
 
     for _ in range(20):
-        await router._call(BUY, ("hat",))
+        await router._routing.call(BUY, ("hat",))
     assert set(nodes(kernel)) == {2, 3}
 
     # The old instance is upgraded, and one of the new ones is rolled back.
@@ -602,7 +602,7 @@ async def test_calls_go_to_the_instances_that_announce_the_endpoint(
     kernel.join(3, endpoints=("look",))
     kernel.sent.clear()
     for _ in range(20):
-        await router._call(BUY, ("hat",))
+        await router._routing.call(BUY, ("hat",))
     assert set(nodes(kernel)) == {1, 2}
 
 
@@ -616,7 +616,7 @@ async def test_an_instance_that_lacks_an_announced_endpoint_is_called_once(
     router = router_on(kernel, policy=Policy(retry=None))
 
     for _ in range(20):
-        assert await router._call(BUY, ("hat",)) == "hat"
+        assert await router._routing.call(BUY, ("hat",)) == "hat"
 
     spread = Counter(nodes(kernel))
     assert spread[3] == 20
@@ -626,7 +626,7 @@ async def test_an_instance_that_lacks_an_announced_endpoint_is_called_once(
     del kernel.scripts[node(1)]
     kernel.join(1, endpoints=("buy", "sell"))
     for _ in range(20):
-        await router._call(BUY, ("hat",))
+        await router._routing.call(BUY, ("hat",))
     assert Counter(nodes(kernel))[1] > 1
 
 
@@ -639,7 +639,7 @@ async def test_an_endpoint_that_is_not_announced_can_be_called(autojump_clock: M
     router = router_on(kernel)
 
     for _ in range(20):
-        assert await router._call(BUY, ("hat",)) == "hat"
+        assert await router._routing.call(BUY, ("hat",)) == "hat"
 
     assert len(kernel.sent) <= 24
 
@@ -712,7 +712,7 @@ async def test_a_service_whose_instances_are_gone_has_none_usable(
     kernel = FakeKernel(range(1, 2))
     router = router_on(kernel)
     if was_called:
-        await router._call(BUY, ("hat",))
+        await router._routing.call(BUY, ("hat",))
     kernel.leave(1)
 
     error = await fails(router)
@@ -727,7 +727,7 @@ async def test_a_new_service_can_be_called(autojump_clock: MockClock) -> None:
 
     kernel.join(1)
 
-    assert await router._call(BUY, ("hat",)) == "hat"
+    assert await router._routing.call(BUY, ("hat",)) == "hat"
 
 
 async def test_an_instance_that_joins_during_the_retries_is_used(autojump_clock: MockClock) -> None:
@@ -740,7 +740,7 @@ async def test_an_instance_that_joins_during_the_retries_is_used(autojump_clock:
 
     kernel.scripts[node(1)] = replaced
 
-    assert await router_on(kernel)._call(BUY, ("hat",)) == "hat"
+    assert await router_on(kernel)._routing.call(BUY, ("hat",)) == "hat"
     assert nodes(kernel) == [1, 2]
 
 
@@ -784,7 +784,7 @@ async def test_an_open_breaker_fails_calls_fast_with_the_time_to_wait(
     kernel.default = responds
     await trio.sleep(wait)
     for _ in range(3):
-        assert await router._call(BUY, ("hat",)) == "hat"
+        assert await router._routing.call(BUY, ("hat",)) == "hat"
     assert [
         diagnostic.after
         for diagnostic in kernel.diagnostics
@@ -801,7 +801,7 @@ async def test_each_endpoint_has_its_own_breaker(autojump_clock: MockClock) -> N
     kernel.default = responds
 
     assert isinstance(await fails(router, BUY), CircuitOpenError)
-    assert await router._call(LOOK, ("hat",)) == "hat"
+    assert await router._routing.call(LOOK, ("hat",)) == "hat"
 
 
 async def test_a_half_open_breaker_lets_one_of_many_calls_through(
@@ -908,7 +908,7 @@ async def test_a_cancelled_call_leaves_no_state_and_no_suspicion(
 
     for _ in range(10):
         with trio.move_on_after(0.05):
-            await router._call(BUY, ("hat",))
+            await router._routing.call(BUY, ("hat",))
 
     (instance,) = router.statistics().instances
     assert instance.in_flight == 0
@@ -916,7 +916,7 @@ async def test_a_cancelled_call_leaves_no_state_and_no_suspicion(
     assert instance.breakers == {"shop.buy": "closed"}
     (endpoint,) = router.statistics().endpoints
     assert (endpoint.calls, endpoint.success, endpoint.error) == (10, 0, 0)
-    router._check()
+    router._routing.check()
 
 
 async def test_a_call_cancelled_at_its_deadline_makes_the_instance_suspect(
@@ -932,7 +932,7 @@ async def test_a_call_cancelled_at_its_deadline_makes_the_instance_suspect(
     router = router_on(kernel)
 
     with trio.move_on_after(0.05):
-        await router._call(BUY, ("hat",), timeout=0.05)
+        await router._routing.call(BUY, ("hat",), timeout=0.05)
 
     assert sum(instance.suspect for instance in router.statistics().instances) == 1
 
@@ -946,10 +946,10 @@ async def test_a_cancelled_probe_is_replaced(autojump_clock: MockClock) -> None:
     await trio.sleep(1.5)
     kernel.default = hangs
     with trio.move_on_after(0.05):
-        await router._call(BUY, ("hat",))
+        await router._routing.call(BUY, ("hat",))
     kernel.default = responds
 
-    assert await router._call(BUY, ("hat",)) == "hat"
+    assert await router._routing.call(BUY, ("hat",)) == "hat"
 
 
 # Load balancing.
@@ -961,13 +961,13 @@ async def test_calls_with_the_same_key_go_to_the_same_usable_instance(
     kernel = FakeKernel(range(1, 11))
     router = router_on(kernel)
     for _ in range(20):
-        await router._call(BUY, ("hat",), key="customer-7")
+        await router._routing.call(BUY, ("hat",), key="customer-7")
     (home,) = set(nodes(kernel))
     kernel.scripts[node(home)] = raises(connection_refused)
     kernel.sent.clear()
 
     for _ in range(20):
-        assert await router._call(BUY, ("hat",), key="customer-7") == "hat"
+        assert await router._routing.call(BUY, ("hat",), key="customer-7") == "hat"
 
     assert nodes(kernel).count(home) == 1
     assert len(set(nodes(kernel))) == 2
@@ -978,7 +978,7 @@ async def test_keys_spread_over_the_instances(autojump_clock: MockClock) -> None
     router = router_on(kernel)
 
     for number in range(300):
-        await router._call(BUY, ("hat",), key=f"customer-{number}")
+        await router._routing.call(BUY, ("hat",), key=f"customer-{number}")
 
     assert all(10 <= count <= 60 for count in Counter(nodes(kernel)).values())
     assert len(set(nodes(kernel))) == 10
@@ -992,7 +992,7 @@ async def test_every_pick_uses_all_instances(
     router = router_on(kernel, policy=Policy(pick=pick))
 
     for _ in range(200):
-        await router._call(BUY, ("hat",))
+        await router._routing.call(BUY, ("hat",))
 
     spread = Counter(nodes(kernel))
     assert all(20 <= spread[number] <= 60 for number in range(1, 6))
@@ -1005,6 +1005,6 @@ async def test_picking_sends_no_messages(autojump_clock: MockClock) -> None:
     router = router_on(kernel)
 
     for _ in range(100):
-        await router._call(BUY, ("hat",))
+        await router._routing.call(BUY, ("hat",))
 
     assert len(kernel.sent) == 100

@@ -94,7 +94,7 @@ async def test_call_middleware_runs_once_and_attempt_middleware_per_attempt(
     attempt_level = [middleware("attempt")(tracing(name, log)) for name in ("first", "second")]
     router = router_on(kernel, *attempt_level, *call_level)
 
-    assert await router._call(SHOP, ("hat",)) == "hat"
+    assert await router._routing.call(SHOP, ("hat",)) == "hat"
 
     one, two = (f"node-{int(sent.node_id, 16)}" for sent in kernel.sent)
     assert one != two
@@ -112,7 +112,7 @@ async def test_middleware_without_the_decorator_wraps_calls_and_attempts(
     kernel, log = FakeKernel(range(1, 2)), list[str]()
     router = router_on(kernel, tracing("both", log))
 
-    await router._call(SHOP, ("hat",))
+    await router._routing.call(SHOP, ("hat",))
 
     assert log == ["both 0 none", "both 1 node-1", "both done", "both done"]
 
@@ -134,8 +134,8 @@ async def test_metadata_set_by_middleware_is_sent_with_its_call_only(
         return await proceed(call)
 
     router = router_on(kernel, tenant, numbered)
-    await router._call(SHOP, ("hat",))
-    await router._call(SHOP, ("tie",))
+    await router._routing.call(SHOP, ("hat",))
+    await router._routing.call(SHOP, ("tie",))
 
     assert [sent.metadata for sent in kernel.sent] == [
         {"tenant": "7", "attempt": "1"},
@@ -153,7 +153,7 @@ async def test_middleware_may_return_a_result_without_a_call(autojump_clock: Moc
     contract = Endpoint()
     router = router_on(kernel, cached)
 
-    assert await router._call(contract, ("hat",)) == "from the cache"
+    assert await router._routing.call(contract, ("hat",)) == "from the cache"
     assert contract.encoded == 0
     assert kernel.sent == []
 
@@ -169,9 +169,9 @@ async def test_an_attempt_short_circuited_by_middleware_leaves_no_state(
 
     router = router_on(kernel, canned)
 
-    assert await router._call(SHOP, ("hat",)) == "by node-1"
+    assert await router._routing.call(SHOP, ("hat",)) == "by node-1"
     assert router.statistics().instances[0].in_flight == 0
-    router._check()
+    router._routing.check()
 
 
 async def test_an_exception_of_middleware_ends_the_call(autojump_clock: MockClock) -> None:
@@ -184,7 +184,7 @@ async def test_an_exception_of_middleware_ends_the_call(autojump_clock: MockCloc
     router = router_on(kernel, never)
 
     with pytest.raises(PermissionError, match="not on Sundays"):
-        await router._call(SHOP, ("hat",))
+        await router._routing.call(SHOP, ("hat",))
     assert kernel.sent == []
     assert router.statistics().endpoints[0].error == 1
 
@@ -198,7 +198,7 @@ async def test_middleware_may_proceed_twice(autojump_clock: MockClock) -> None:
 
     router = router_on(kernel, twice)
 
-    assert await router._call(SHOP, ("hat",)) == ("hat", "hat")
+    assert await router._routing.call(SHOP, ("hat",)) == ("hat", "hat")
     assert [sent.attempt for sent in kernel.sent] == [1, 2]
     assert router.statistics().endpoints[0].calls == 1
 
@@ -223,9 +223,9 @@ async def test_middleware_may_proceed_twice_concurrently(
 
     router = router_on(kernel, both)
 
-    assert await router._call(SHOP, ("hat",)) == ["hat", "hat"]
+    assert await router._routing.call(SHOP, ("hat",)) == ["hat", "hat"]
     assert sum(instance.in_flight for instance in router.statistics().instances) == 0
-    router._check()
+    router._routing.check()
 
 
 async def test_concurrent_attempts_go_to_the_instances_picked_for_them(
@@ -244,7 +244,7 @@ async def test_concurrent_attempts_go_to_the_instances_picked_for_them(
         await trio.sleep(0.1)
         return await proceed(call)
 
-    await router_on(kernel, both, slowly)._call(SHOP, ("hat",))
+    await router_on(kernel, both, slowly)._routing.call(SHOP, ("hat",))
 
     assert len({sent.node_id for sent in kernel.sent}) == 2
 
@@ -269,7 +269,7 @@ async def test_middleware_may_replace_the_error_at_the_deadline(
 
     router = router_on(kernel, fallback)
 
-    assert await router._call(SHOP, ("hat",), timeout=1.0) == "stale"
+    assert await router._routing.call(SHOP, ("hat",), timeout=1.0) == "stale"
 
 
 @pytest.mark.parametrize(("kind", "error"), [("call", "Unavailable"), ("attempt", "Uncertain")])
@@ -286,11 +286,11 @@ async def test_middleware_that_hangs_is_cancelled_at_the_deadline(
     began = trio.current_time()
 
     with pytest.raises(Exception, match="timed out in middleware") as caught:
-        await router._call(SHOP, ("hat",), timeout=1.0)
+        await router._routing.call(SHOP, ("hat",), timeout=1.0)
 
     assert type(caught.value).__name__ == f"{error}Error"
     assert trio.current_time() - began <= 1.021
-    router._check()
+    router._routing.check()
 
 
 async def test_the_breaker_counts_errors_that_middleware_hides(
@@ -308,6 +308,6 @@ async def test_the_breaker_counts_errors_that_middleware_hides(
 
     router = router_on(kernel, hide)
     for _ in range(5):
-        assert await router._call(SHOP, ("hat",)) == "fine"
+        assert await router._routing.call(SHOP, ("hat",)) == "fine"
 
     assert router.statistics().instances[0].breakers == {"shop.buy": "open"}

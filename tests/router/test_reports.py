@@ -33,7 +33,7 @@ async def test_a_report_expires_after_the_last_failure(autojump_clock: MockClock
     kernel.scripts[node(1)] = raises(connection_refused)
     router = router_on(kernel)
     while not kernel.health.failing:
-        await router._call(BUY, ("book",))
+        await router._routing.call(BUY, ("book",))
 
     # The caller makes no more calls, so it cannot learn that the instance has recovered.
     await trio.sleep(60.0)
@@ -46,12 +46,12 @@ async def test_a_success_clears_a_report(autojump_clock: MockClock) -> None:
     kernel.default = raises(connection_refused)
     router = router_on(kernel)
     with pytest.raises(Exception, match="refused"):
-        await router._call(BUY, ("book",))
+        await router._routing.call(BUY, ("book",))
     await trio.sleep(0.1)
     assert len(kernel.health.failing) == 1
 
     kernel.default = FakeKernel(range(0)).default
-    await router._call(BUY, ("book",))
+    await router._routing.call(BUY, ("book",))
     await trio.sleep(10.1)
 
     assert kernel.health.failing == []

@@ -38,7 +38,7 @@ async def attempts_of(name: str, *patterns: tuple[str, int]) -> int:
     for pattern, count in patterns:
         router.apply(pattern, attempts(count))
     with pytest.raises(UnavailableError):
-        await router._call(Endpoint(name), ())
+        await router._routing.call(Endpoint(name), ())
     return len(kernel.sent)
 
 
@@ -94,7 +94,7 @@ async def test_a_policy_applies_to_new_calls(autojump_clock: MockClock) -> None:
 
     for _ in range(2):
         with pytest.raises(UnavailableError):
-            await router._call(BUY, ())
+            await router._routing.call(BUY, ())
         router.apply("shop.*", attempts(1))
 
     assert len(kernel.sent) == 3
@@ -108,7 +108,7 @@ async def test_only_a_changed_breaker_policy_resets_the_breakers(
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(5):
         with pytest.raises(UnavailableError):
-            await router._call(BUY, ())
+            await router._routing.call(BUY, ())
 
     def state() -> Any:
         return router.statistics().instances[0].breakers
@@ -119,7 +119,7 @@ async def test_only_a_changed_breaker_policy_resets_the_breakers(
     assert state() == {}
     router.apply("shop.buy", Policy(breaker=None))
     assert state() == {}
-    router._check()
+    router._routing.check()
 
 
 async def test_the_breaker_may_be_replaced_during_a_call(autojump_clock: MockClock) -> None:
@@ -127,11 +127,11 @@ async def test_the_breaker_may_be_replaced_during_a_call(autojump_clock: MockClo
     router = router_on(kernel)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(router._call, BUY, ("hat",))
+        nursery.start_soon(router._routing.call, BUY, ("hat",))
         await trio.sleep(0.005)
         router.apply("*", Policy(breaker=Breaker(probes=2)))
 
-    router._check()
+    router._routing.check()
 
 
 async def test_statistics_have_calls_and_the_state_of_each_instance(
@@ -143,7 +143,7 @@ async def test_statistics_have_calls_and_the_state_of_each_instance(
 
     async with trio.open_nursery() as nursery:
         for _ in range(30):
-            nursery.start_soon(router._call, BUY, ("hat",))
+            nursery.start_soon(router._routing.call, BUY, ("hat",))
             await trio.sleep(0.02)
         (endpoint,) = router.statistics().endpoints
         instances = router.statistics().instances
@@ -161,8 +161,8 @@ async def test_statistics_have_calls_and_the_state_of_each_instance(
 async def test_every_live_node_counts_as_a_caller(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 4))
     router = router_on(kernel)
-    await router._call(BUY, ("hat",))
-    pool = router._services["shop"].balancer
+    await router._routing.call(BUY, ("hat",))
+    pool = router._routing._services["shop"].balancer
     assert pool.callers == 3
 
     for number in range(4, 11):
@@ -183,10 +183,10 @@ async def test_the_state_of_an_instance_is_removed_when_it_leaves(
     router = router_on(kernel, policy=Policy(retry=None))
     for _ in range(20):
         with pytest.raises(UnavailableError):
-            await router._call(BUY, ())
+            await router._routing.call(BUY, ())
 
     kernel.leave(1)
-    router._check()
+    router._routing.check()
     assert [instance.node for instance in router.statistics().instances] == [node(2)]
     kernel.join(1)
 
@@ -201,14 +201,14 @@ async def test_an_instance_may_leave_during_a_call(autojump_clock: MockClock) ->
     router = router_on(kernel)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(router._call, BUY, ("hat",))
+        nursery.start_soon(router._routing.call, BUY, ("hat",))
         await trio.sleep(0.005)
         kernel.leave(1)
-        router._check()
+        router._routing.check()
         kernel.join(1)
-        router._check()
+        router._routing.check()
 
-    router._check()
+    router._routing.check()
     assert router.statistics().instances[0].in_flight == 0
 
 
@@ -221,14 +221,14 @@ async def test_idle_endpoints_are_evicted_at_the_limit(
 
     async with trio.open_nursery() as nursery:
         kernel.default = hangs
-        nursery.start_soon(router._call, Endpoint("shop.slow"), ())
+        nursery.start_soon(router._routing.call, Endpoint("shop.slow"), ())
         await trio.sleep(0.001)
         kernel.default = responds
         for number in range(20):
-            await router._call(Endpoint(f"shop.f{number}"), ())
+            await router._routing.call(Endpoint(f"shop.f{number}"), ())
             with pytest.raises(NoMemberError):
-                await router._call(Endpoint(f"none{number}.f"), ())
-            router._check()
+                await router._routing.call(Endpoint(f"none{number}.f"), ())
+            router._routing.check()
         nursery.cancel_scope.cancel()
 
     names = [endpoint.endpoint for endpoint in router.statistics().endpoints]
@@ -243,8 +243,8 @@ async def test_concurrent_calls_to_too_many_endpoints_are_rejected(
     router = router_on(FakeKernel(range(1, 2)))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(router._call, Endpoint("shop.a"), ())
-        nursery.start_soon(router._call, Endpoint("shop.b"), ())
+        nursery.start_soon(router._routing.call, Endpoint("shop.a"), ())
+        nursery.start_soon(router._routing.call, Endpoint("shop.b"), ())
         await trio.sleep(0.001)
         with pytest.raises(LimitError):
-            await router._call(Endpoint("shop.c"), ())
+            await router._routing.call(Endpoint("shop.c"), ())

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.errors import NoMemberError
 from microos.router._explain import rank
 from microos.router._policy import Policy

@@ -97,7 +97,7 @@ class SimulatedApplication(SameLoopAdapter):
                 ended.set()
 
             activity.submit(job)
-            self._portal._spawn(job)
+            self._portal.spawn(job)
             try:
                 await ended.wait()
             except trio.Cancelled:

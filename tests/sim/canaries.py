@@ -869,7 +869,7 @@ CANARIES = (
     Canary(
         name="ignores-instance-version-changes",
         breaks="A subscription to a service does not report that an instance has a new version.",
-        module="microos.discovery._discovery",
+        module="microos.discovery._instance",
         text="        elif old[node] != i:\n",
         replacement="        elif old[node].state != i.state:\n",
         scenario="features",

@@ -61,7 +61,11 @@ class ApplicationMetrics(Struct):
 @view("view.application_metrics", "GET /metrics/application", scope="microos:metrics:read")
 async def application_metrics(node: Node, *, caller: AdminCaller) -> ApplicationMetrics:
     """Return the application's own metrics, summed across the cluster and for each instance."""
-    report = await node.metrics._gather("application", caller.timeout / 2.5)
+    from microos.metrics._reports import MetricRequest
+
+    report = await features_of(node).metric_reporter.gather(
+        MetricRequest("application"), caller.timeout / 2.5
+    )
     found: ApplicationMetrics = await features_of(node).kernel.runtime.work(
         lambda: _summarize(report)
     )

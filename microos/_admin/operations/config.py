@@ -25,6 +25,7 @@ from microos._admin.output import (
 from microos._admin.parameters import HIDDEN, CliSyntax, Json, Version
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation
 from microos._base import limits
+from microos._node.internals import features_of
 from microos._security.access import ADMIN
 from microos.errors import MicroosError, RejectedError
 
@@ -220,7 +221,7 @@ async def set_value(
         value, required = await apply_edits(node, path, value, base_version)
         if_version = required if if_version is None else if_version
     check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
-    errors, missing = await config._check_write(
+    errors, missing = await features_of(node).config_edits.check_write(
         path, value, if_version=if_version, secret=secret, timeout=check_timeout
     )
     if errors and not force:

@@ -378,7 +378,7 @@ def _dependencies(node: Node, now: float) -> dict[str, Any]:
         "metrics",
     )
     return {
-        "ring": (cluster, node.kv._ring().revision),
+        "ring": (cluster, features_of(node).kernel.ring.current()[0].revision),
         "locks": (cluster, status.raft_applied_index, now // TRAFFIC_INTERVAL),  # Leases age.
         **dict.fromkeys(("tasks", "task-counts", "schedules"), (cluster, now // TRAFFIC_INTERVAL)),
         **dict.fromkeys(replicated, (cluster, status.raft_applied_index)),

@@ -12,6 +12,7 @@ from microos._admin.output import StderrNotice, json_text, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
+from microos._node.internals import features_of
 from microos._security.access import ADMIN
 from microos.errors import ConflictError, RejectedError
 
@@ -294,13 +295,15 @@ async def move(
     """
     from microos.kv._move import BucketMove
 
-    source, target = node.kv._ends_of_move(bucket, destination == "engine", durable)
+    source, target = features_of(node).buckets.ends_of_move(
+        bucket, destination == "engine", durable
+    )
     progress = BucketMove(source, target, overwrite=overwrite, wait=timeout)
     yield KeysMoved(0, 0)  # The command's timeout applies to its first item.
     while await progress.move_batch():
         yield KeysMoved(progress.outcomes["moved"], progress.outcomes["conflict"])
     # A move that has already completed can be repeated, so only a bucket without any keys fails.
-    if not progress.outcomes and not (await target._scan_page(b"", b"", timeout)).names:
+    if await progress.is_bucket_unknown():
         raise RejectedError(
             f"bucket {bucket!r} has no keys in the cluster or in the engine; run `microos kv list` "
             "to check its name"
@@ -337,9 +340,9 @@ async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> S
     cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
     alive = {member.node_id for member in cluster.members if cluster.states[member.name] == "alive"}
     names = {member.node_id: member.name for member in node.members() if member.name}
-    down = {owner.node_id for owner in node.kv._ring().holdings} - alive
+    down = {owner.node_id for owner in features_of(node).kernel.ring.current()[0].holdings} - alive
     problems: list[str] = []
-    buckets = await node.kv._list_buckets(caller.timeout, problems)
+    buckets = await features_of(node).buckets.names(caller.timeout, problems)
     return StoreSummary(
         *rates_of(cluster.traffic.kinds["kv"]),
         slots=limits.RING_SLOTS,
@@ -380,7 +383,9 @@ async def list_keys(
     """Return up to 50 keys that start with a prefix, with their slots and replicas."""
     from microos.ring.ring import seed_of, slot_of
 
-    cluster, ring, page = ClusterView(node), node.kv._ring(), KeyPage(bucket, [])
+    cluster = ClusterView(node)
+    ring = features_of(node).kernel.ring.current()[0]
+    page = KeyPage(bucket, [])
     members = {m.node_id: ReplicaState(m.name, m.state.name.lower()) for m in node.members()}
     names = sorted(cluster.statistics.voters, key=lambda name: name != cluster.statistics.leader)
     voters = [ReplicaState(name, cluster.states.get(name, "dead")) for name in names]
@@ -390,7 +395,7 @@ async def list_keys(
                 page.next = page.entries[-1].key
                 break
             placement = KeyPlacement(key, None, voters)
-            if node.kv._is_external(bucket):
+            if features_of(node).buckets.is_external(bucket):
                 placement.replicas = []
             elif not node.kv.is_durable(bucket):
                 placement.slot = slot_of(seed_of(bucket), key.encode())

@@ -12,6 +12,7 @@ from microos._admin.output import Acknowledged, Output, TextTable, if_empty, pro
 from microos._admin.parameters import HIDDEN, CliSyntax, Ttl
 from microos._admin.registry import AdminCaller, Arguments, operation
 from microos._base import limits
+from microos._node.internals import features_of
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -65,6 +66,8 @@ async def hold(
     """
     import trio
 
+    from microos.sync._lock import set_holder
+
     if elect:
         lock = node.sync.leader(name, ttl=ttl)
     else:
@@ -72,7 +75,7 @@ async def hold(
             name, ttl=ttl, wait=wait, limit=limit, shared=shared, warn_after=warn_after
         )
     if pid:  # Otherwise, operators would be pointed at the node rather than at the command.
-        lock._holder = host, pid
+        set_holder(lock, host, pid)
     async with lock as lease:
         # Handle cancellation by exiting the block normally, because only a normal exit waits until
         # the lock has been released.
@@ -130,7 +133,7 @@ async def owners(node: Node, name: LockName = "") -> list[LockHolder]:
         microos locks
         microos locks nightly --json
     """
-    ages = {each.owner.token: each.age for each in node.sync._usage()}
+    ages = {each.owner.token: each.age for each in features_of(node).lease_ages.usage()}
     holders, previous = [], None
     for each in node.sync.owners():
         if name in ("", each.name):

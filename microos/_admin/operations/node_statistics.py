@@ -11,6 +11,7 @@ import microos.monitor
 from microos._admin.cluster_view import ClusterView, Period, failing_checks, milliseconds
 from microos._admin.registry import AdminCaller, view
 from microos._base.types import NodeId, registered_id
+from microos._node.internals import features_of
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -57,7 +58,8 @@ class NodeDetail(Struct):
 )
 async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> list[NodeDetail]:
     """Return the role, services and resource usage of every node."""
-    cluster, ring = await ClusterView.with_traffic(caller, span), node.kv._ring()
+    cluster = await ClusterView.with_traffic(caller, span)
+    ring = features_of(node).kernel.ring.current()[0]
     zones = {member.node_id: member.zone for member in ring.members}
     slots: Counter[str] = Counter()
     for owner, held in ring.holdings.items():

@@ -87,9 +87,12 @@ def decide(
     auth: Auth, resource: str, account: str, source: str, scope: str | None = None
 ) -> Decision:
     """Return the policy's decision, including the scope check for an admin operation."""
+    from microos.auth._accounts import read_account
+
     for each in DECLARED.values():
         if each.scope and COMMAND + each.resource == resource:
-            scope = command_scope(each.scope, auth.accounts._get(account).scopes if account else ())
+            held = read_account(auth.accounts, account).scopes if account else ()
+            scope = command_scope(each.scope, held)
             break
     return auth.policy.explain(resource, account=account, source=source, scope=scope)
 

@@ -12,11 +12,12 @@ from msgspec import Struct
 
 from microos._admin.parameters import ServiceName
 from microos._admin.registry import view
+from microos._node.internals import features_of
 from microos.errors import UnavailableError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.discovery._discovery import Instance
+    from microos.discovery._instance import Instance
 
 
 class TargetGroup(Struct):
@@ -44,7 +45,7 @@ async def targets(node: Node, service: ServiceName = "") -> list[TargetGroup]:
             "services may be incomplete; ask another node"
         )
     groups: dict[tuple[str, str, str], TargetGroup] = {}
-    for instance in node.discovery._servers():
+    for instance in features_of(node).catalog.servers():
         if service in ("", instance.service) and (group := _group_of(instance)):
             # Every worker of a server announces the same address, which is scraped only once.
             key = instance.service, group.targets[0], group.labels["__metrics_path__"]

@@ -10,6 +10,7 @@ from msgspec import UNSET, Struct, UnsetType
 from microos._admin.output import Output, TextTable, project, properties
 from microos._admin.parameters import MemberName
 from microos._admin.registry import GROUPS, Arguments, operation
+from microos._node.internals import features_of
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -92,7 +93,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     """
     from microos.ring.epochs import DecommissionReason
 
-    ring = node.kv._ring()
+    ring = features_of(node).kernel.ring.current()[0]
     names = {member.node_id: member.name for member in node.members() if member.name}
     members = {member.owner: member for member in ring.members}
     first = Counter(row[0] for chain in ring.replica_sets for row in chain[:1])

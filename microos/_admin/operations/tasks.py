@@ -159,7 +159,7 @@ async def _audit(
     task = (await features_of(node).task_inspector.read_task(id, timeout)).record
     if task and (task.is_cancellable if action == "cancel task" else task.state == "failed"):
         features_of(node).kernel.access.require("task.write", task.name)
-        by = node.events._failures._operator()
+        by = features_of(node).event_parts.failures.operator()
         command = AuditTaskAction(TASK_PREFIX + task.name, action, id, by)
         await features_of(node).kernel.log.execute(GroupMachine, command, timeout=timeout)
 

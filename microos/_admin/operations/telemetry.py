@@ -142,12 +142,14 @@ async def tail_logs(
     caller: AdminCaller,
 ) -> AsyncIterator[microos.log.LogLine]:
     """Stream the log lines of all nodes, from now on or since a given time."""
+    from microos.log._logs import newest_times
+
     filters: Any = {"service": service, "on": on, "level": level, "text": text, "trace": trace}
     start = caller.clock.wall() if since is None else since
     after = {member.name: start for member in node.members()}
     if since is None:
         # Each node stamps its own lines, so our time would skip new ones if its clock is behind.
-        after |= await node.logs._newest_times(level, caller.timeout / 2)
+        after |= await newest_times(node.logs, level, caller.timeout / 2)
     while True:
         new = await logs(
             node, **filters, after=after, limit=limits.LOG_RECENT_MAX, timeout=caller.timeout

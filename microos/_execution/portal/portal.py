@@ -154,7 +154,7 @@ class Portal:
     """
 
     def __init__(self, spawn: Callable[[Callable[[], Awaitable[None]]], bool]) -> None:
-        self._spawn = spawn
+        self.spawn = spawn
         self._process = forks.process
         self._token = trio.lowlevel.current_trio_token()
         self.requests: dict[PortalRequest, None] = {}
@@ -258,7 +258,7 @@ class Portal:
     # Called in the node's thread.
 
     def _begin(self) -> None:
-        if not self._spawn(self._run):
+        if not self.spawn(self._run):
             self.close()
 
     async def _run(self) -> None:

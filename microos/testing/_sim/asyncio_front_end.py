@@ -29,7 +29,7 @@ class SimulatedPortal(Portal):
     """A portal that wakes the node with a simulation event instead of a pipe."""
 
     def __init__(self, loop: VirtualTimeLoop, original: Portal) -> None:
-        super().__init__(original._spawn)
+        super().__init__(original.spawn)
         self._sim = loop._sim
         self.wait_for_cleanup = original.wait_for_cleanup  # type: ignore[method-assign]
 
@@ -42,7 +42,7 @@ class SimulatedPortal(Portal):
     def _start(self, item: Item) -> None:
         if not isinstance(item, PortalRequest):
             item()
-        elif not self._spawn(partial(_run_request, item)):
+        elif not self.spawn(partial(_run_request, item)):
             item.reject()
 
 

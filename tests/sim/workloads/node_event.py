@@ -146,7 +146,9 @@ class EventUsers:
 
 def _session_of(node: Node, key: int) -> NodeSession | None:
     """Return the session of this node that owns the partition of a key."""
-    partition = node.events._consumer_groups.machine.groups[GROUP].partitions[key % PARTITIONS]
+    partition = node.events._parts.consumer_groups.machine.groups[GROUP].partitions[
+        key % PARTITIONS
+    ]
     group = node._kernel.log.group
     if partition.owner is None or group is None:
         return None

@@ -34,7 +34,7 @@ from microos._endpoints.remote import remote
 from microos._execution.current_node import current_node
 from microos._node.node import Node
 from microos.config._messages import DocumentChanged
-from microos.discovery._discovery import Instance
+from microos.discovery._instance import Instance
 from microos.errors import MicroosError
 from microos.kv._cached import cached
 from microos.service._service import Service

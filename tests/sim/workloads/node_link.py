@@ -118,7 +118,11 @@ class LinkUsers:
             self._checker.begun[key] += 1
             # A client can be ready before the ring has formed. If the member that it follows then
             # loses the leader, the first ring epoch arrives only once the client has failed over.
-            timeout = INCR_TIMEOUT if self._node.kv._ring().revision else INCR_TIMEOUT + STALE_AFTER
+            timeout = (
+                INCR_TIMEOUT
+                if self._node._kernel.ring.current()[0].revision
+                else INCR_TIMEOUT + STALE_AFTER
+            )
             with self._required("link.incr"):
                 self._checker.counted(key, await bucket.incr(key, timeout=timeout))
 

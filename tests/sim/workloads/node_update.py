@@ -19,6 +19,7 @@ from typing import Any
 import trio
 
 from microos._node.node import Node
+from microos.config._value import update_unchecked
 from microos.errors import UncertainError
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential
 from tests.sim.application import ApplicationProcess
@@ -120,7 +121,7 @@ class UpdateUsers:
             return {"numbers": change(document.get("numbers", []))}
 
         value = self._node.config.value(UPDATED, dict[str, list[int]])
-        return (await value._update(change_document, timeout, self._run_late))["numbers"]
+        return (await update_unchecked(value, change_document, timeout, self._run_late))["numbers"]
 
     async def _run_late(self, function: Callable[[], Any]) -> Any:
         await self._process.application.sleep(self._chance.choice(DELAYS))

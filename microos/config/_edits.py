@@ -1,0 +1,71 @@
+"""What the console and the command line need to know before they write an edited document."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from microos._cluster.kernel import Kernel
+from microos._values import UNTYPED
+from microos.config._paths import DEFAULT, parse_path
+from microos.config._resolver import ConfigResolver
+from microos.config._value import ConfigErrorDetail, DeclaredValues
+
+
+class StoredValue(bytes):
+    """A value in its stored representation, which is written without being encoded again."""
+
+
+class ConfigEdits:
+    """Reads documents as they are stored, and tries out changes without writing them."""
+
+    def __init__(self, kernel: Kernel, resolver: ConfigResolver, values: DeclaredValues) -> None:
+        self._clock = kernel.runtime.clock
+        self._cluster = resolver.cluster
+        self._machine = resolver.cluster.machine
+        self._values = values
+
+    def stored_history(self, path: str) -> dict[int, Any]:
+        """Return the stored representation of `path` in each retained version, oldest first."""
+        name = parse_path(path)[0]
+        self._cluster.require_read(DEFAULT, name)
+        return {
+            item.version: self._cluster.plain_at(
+                path, DEFAULT, [item.document] if item.document else [], "encrypted"
+            )
+            for item in self._machine.history(DEFAULT, name)
+        }
+
+    async def check_write(
+        self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
+    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
+        """Return the validation errors that a write would cause, and the nodes that didn't respond.
+
+        Pre-existing errors in unrelated fields are omitted so that they don't block this change. If
+        the write would fail against the local replica, this method raises what `Config.set` would.
+        """
+        data = encode_value(path, value)
+        self._cluster.require_write(DEFAULT, parse_path(path)[0])
+        command = await self._cluster.build_command(
+            path, data, DEFAULT, if_version, "", secret, self._clock.now() + timeout
+        )
+        current = self._machine.get(DEFAULT, command.name)
+        proposed = self._machine.preview(command)
+        assert proposed is not None
+        errors, missing = await self._values.check(command.name, proposed, timeout / 2)
+        if not errors:
+            return (), missing
+        document = current.document if current else encode_value(path, {})
+        existing, _ = await self._values.check(command.name, document, timeout / 2)
+        changed = [command.name.partition("@")[0], *path.split(".")[1:]]
+
+        def overlaps(error: ConfigErrorDetail) -> bool:
+            fields = error.path.partition("[")[0].split(".")
+            return all(a == b for a, b in zip(fields, changed, strict=False))
+
+        return tuple(error for error in errors if error not in existing or overlaps(error)), missing
+
+
+def encode_value(path: str, value: Any) -> bytes:
+    if isinstance(value, StoredValue):
+        return bytes(value)
+    return UNTYPED.encode(value, f"config {path!r}", "document")

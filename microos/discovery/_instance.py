@@ -1,0 +1,103 @@
+"""The instances of a service, and the changes between two lists of them."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Literal
+
+import msgspec
+
+from microos._cluster.membership.health import Health
+from microos.discovery._record import Subscription
+
+
+class Instance(msgspec.Struct, frozen=True):
+    """One running instance of a service, as returned by `Discovery.instances`.
+
+    Example:
+        >>> stock = microos.Service("stock", version="1.2", labels={"tier": "gold"})
+        >>> (instance,) = node.discovery.instances("stock")
+        >>> instance.version, instance.labels["tier"], instance.state
+        ('1.2', 'gold', 'alive')
+    """
+
+    service: str
+    """The service name."""
+    version: str
+    """The version that the instance announces."""
+    node: str
+    """The ID of the node that runs the instance."""
+    name: str
+    """The name of the node that runs the instance."""
+    address: str
+    """The address that the instance listens on, as `HOST:PORT`."""
+    labels: Mapping[str, str]
+    """The instance's labels, as a read-only mapping."""
+    endpoints: tuple[str, ...]
+    """The function names of the instance's RPC endpoints, excluding internal endpoints."""
+    state: str
+    """The instance's state: `alive`, `suspect` or `unreachable`. Suspect and unreachable instances
+    are called only as a last resort. `unreachable` means that this node has lost contact with both
+    the instance and most other members (see `Discovery.is_stale`).
+    """
+    subscriptions: tuple[Subscription, ...] = ()
+    """The instance's subscriptions to transient (non-durable) messages."""
+    health: Health = "passing"
+    """The worst status among the instance's health checks, or `critical` if it is unreachable."""
+    zone: str = ""
+    """The zone of the instance's node, from its `ring.zone` setting."""
+
+    @property
+    def url(self) -> str:
+        """The base URL of an HTTP service: its `url` label if set, or else `http://HOST:PORT`."""
+        return self.labels.get("url") or f"http://{self.address}"
+
+    @property
+    def reachable(self) -> bool:
+        """Whether the instance's state is `alive` or `suspect`, as opposed to `unreachable`."""
+        return self.state != "unreachable"
+
+
+class InstanceChange(msgspec.Struct, frozen=True):
+    """A record that a service instance was created, changed or removed.
+
+    Example:
+        >>> node.discovery.announce("billing", version="1.0", port=8080)
+        >>> node.discovery.announce("billing", version="1.1", port=8080)
+        >>> change = node.discovery.history("billing")[0]
+        >>> change.kind, change.before.version, change.after.version
+        ('changed', '1.0', '1.1')
+    """
+
+    kind: Literal["created", "changed", "removed"]
+    """Whether the instance was created, changed or removed."""
+    service: str
+    """The service name."""
+    name: str
+    """The name of the instance's node."""
+    time: float
+    """The Unix time at which this node learned of the change."""
+    before: Instance | None
+    """The instance before the change, or None if it was created."""
+    after: Instance | None
+    """The instance after the change, or None if it was removed."""
+    initial: bool = False
+    """Whether the instance already existed when the subscription started."""
+    crashed: bool = False
+    """Whether the instance was removed because its process died, or because an exception escaped
+    from its `open` block. Only `history` reports this.
+    """
+
+
+def changes_between(
+    before: Sequence[Instance], after: Sequence[Instance], time: float, *, initial: bool = False
+) -> Iterator[InstanceChange]:
+    """Yield the changes that turn `before` into `after`."""
+    old = {instance.node: instance for instance in before}
+    new = {instance.node: instance for instance in after}
+    for node, i in old.items():
+        if node not in new:
+            yield InstanceChange("removed", i.service, i.name, time, i, None)
+    for node, i in new.items():
+        if node not in old:
+            yield InstanceChange("created", i.service, i.name, time, None, i, initial)
+        elif old[node] != i:
+            yield InstanceChange("changed", i.service, i.name, time, old[node], i)

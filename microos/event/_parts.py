@@ -1,0 +1,111 @@
+"""Builds the parts that store, read and deliver durable events.
+
+Applications use them through `node.events` (`event/_events.py`). Tasks, outboxes and monitoring
+use them directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+import msgspec
+
+from microos._base.arguments import require_seconds
+from microos._cluster.kernel import Kernel
+from microos.errors import UnavailableError
+from microos.event._consumer import DeadLetter
+from microos.event._delegated import DelegatedOperations, GroupInfo
+from microos.event._failures import EventFailures
+from microos.event._group_machine import GroupMachine
+from microos.event._lag import LagMeter
+from microos.event._log import EventLog
+from microos.event._publisher import EventPublisher
+from microos.event._reader import PageIterator, StoreReads
+from microos.event._remote import RemoteLog
+from microos.event._store import EventBroker, EventStore
+from microos.event._subscriber import ConsumerGroups, GroupConsumer
+from microos.event._topic import (
+    DurableSubscription,
+    is_broker_topic,
+)
+from microos.event._transient import MessageBus, MessageSubscriber
+from microos.event._writer import EventWriter
+
+
+class EventParts:
+    """A node's event store, and what writes to it, reads from it and consumes it.
+
+    Args:
+        name: The name of this node.
+        origin: Labels published events. This is the service name, or else the node name.
+    """
+
+    def __init__(
+        self, kernel: Kernel, messages: MessageBus, groups: GroupMachine, *, name: str, origin: str
+    ) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self.log = None if kernel.settings.client else EventLog(kernel)
+        self.store: EventStore = self.log or RemoteLog(kernel, EventPublisher(kernel))
+        self.broker = _open_broker(kernel)
+        self.writer = EventWriter(kernel, self.store, self.broker, messages, origin)
+        self.reads = StoreReads(kernel, self.store, self.broker)
+        self.consumer_groups = ConsumerGroups(
+            kernel, groups, self.store, name, self.publish_dead_letter
+        )
+        if self.log is not None:
+            self.log.on_expired(self.consumer_groups.expired)
+        self.delegated = DelegatedOperations(
+            kernel, self.store, self.broker, groups, self.publish_dead_letter, self.all_groups
+        )
+        self._lag = LagMeter(groups, self.reads, self.broker)
+        scan = partial(PageIterator, self.reads)
+        self.failures = EventFailures(
+            kernel, self.store, self.broker, groups, name, self.writer.append, scan
+        )
+        if not kernel.settings.client:
+            kernel.telemetry.add_cluster_metrics("consumer_lag", self._lag.collect)
+
+    def add_consumer(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
+        """Run a durable handler as a consumer of its group."""
+        consumer = GroupConsumer(self.consumer_groups, declared, subscriber)
+        self.consumer_groups.add(consumer)
+        if self.broker is not None and any(map(is_broker_topic, declared.patterns)):
+            self.consumer_groups.add(self.broker.consumer(consumer))
+
+    async def publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
+        """Publish a dead letter, and return its position, or 0 if the event has expired."""
+        if self._kernel.local.is_untrusted:
+            return await self.delegated.publish_dead_letter(group, letter)
+        return await self.writer.append_dead_letter(letter.record(group))
+
+    @contextmanager
+    def read_timeout(self, operation: str, timeout: float) -> Iterator[None]:
+        """Apply a timeout to a read, which has no side effects and so is always safe to retry."""
+        require_seconds("timeout", timeout)
+        with self._clock.timeout_at(self._clock.now() + timeout):
+            yield
+            return
+        raise UnavailableError(
+            f"event.{operation} timed out after {timeout:g} s; retry or increase the timeout",
+            reason="deadline",
+        )
+
+    async def all_groups(self) -> list[GroupInfo]:
+        """Return every group with its lag, without authorizing the caller."""
+        groups = self.failures.summarize(await self.failures.first_position())
+        lags = [await self._lag.measure(each.name) for each in groups]
+        return [
+            msgspec.structs.replace(each, lag=lag, oldest=oldest)
+            for each, (lag, oldest) in zip(groups, lags, strict=True)
+        ]
+
+
+def _open_broker(kernel: Kernel) -> EventBroker | None:
+    if not kernel.settings.event.backend:
+        return None
+    from microos.event._kafka.broker import KafkaBroker  # Kafka's client is an optional dependency.
+
+    return KafkaBroker(kernel)

@@ -1,0 +1,110 @@
+"""Opens and lists buckets, which live in the ring, in the Raft log or on an external engine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from microos._cluster.kernel import Kernel
+from microos.errors import RejectedError
+from microos.kv._bucket import Bucket, BucketOptions, is_visible
+from microos.kv._driver import StoreDriver
+from microos.kv._durable import DurableStore
+from microos.kv._durable_bucket import DurableBucket
+from microos.kv._engine_bucket import BucketEngines
+from microos.kv._ring_bucket import (
+    BUCKETS_MAX,
+    InternalBucket,
+    NearCacheHolder,
+    RingBucket,
+    find_buckets,
+)
+
+T = TypeVar("T")
+
+
+class Buckets:
+    """All of a node's buckets, including the platform's own. Applications use them through `Kv`.
+
+    Args:
+        timeout: The default timeout of an operation, in seconds.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        driver: StoreDriver,
+        durable: DurableStore,
+        timeout: float,
+        engines: BucketEngines | None = None,
+    ) -> None:
+        self.driver = driver
+        self.durable = durable
+        self.timeout = timeout
+        self._kernel = kernel
+        self._engines = engines
+        self._near = NearCacheHolder()
+
+    def is_external(self, name: str) -> bool:
+        """Return whether the settings put a bucket on an external engine. Thread-safe."""
+        return self._engines is not None and self._engines.is_external(name)
+
+    def open(
+        self, options: BucketOptions, durable: bool, evict: bool, near_cache: bool
+    ) -> Bucket[Any]:
+        """Return one of the application's buckets, wherever the settings put it. Thread-safe."""
+        if self._engines is not None and self._engines.is_external(options.name):
+            return self._engines.bucket(options, durable, evict, near_cache)
+        return self._embedded_bucket(options, durable, evict, near_cache)
+
+    def _embedded_bucket(
+        self, options: BucketOptions, durable: bool, evict: bool = False, near_cache: bool = False
+    ) -> Bucket[Any]:
+        if durable:
+            return DurableBucket(options, self._kernel, self.driver, self.durable)
+        shared = self.driver, self._kernel.access, self.durable.declared, self._near
+        if not near_cache:
+            return RingBucket(options, *shared, evict=evict)
+        from microos.kv._near_cache import NearCache, NearCachedBucket
+
+        if self._near.cache is None:
+            cache = NearCache(self._kernel, self.driver.watches)
+            if vars(self._near).setdefault("cache", cache) is cache:  # Another thread may have won.
+                self._kernel.tasks.portal.marshal(cache.attach)()
+        return NearCachedBucket(options, *shared, evict=evict)
+
+    def internal(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
+        """Return one of the platform's own buckets, which applications can't open. Thread-safe."""
+        options = BucketOptions(name, type, ttl, "quorum", self.timeout)
+        shared = self.driver, self._kernel.access, self.durable.declared, self._near
+        return InternalBucket(options, *shared, evict=False)
+
+    def ends_of_move(
+        self, name: str, to_engine: bool, durable: bool
+    ) -> tuple[Bucket[Any], Bucket[Any]]:
+        """Return the source and the destination for moving an external bucket's keys."""
+        if self._engines is None or not self._engines.is_external(name):
+            raise RejectedError(
+                f"node {self._kernel.name!r} has no external engine for bucket {name!r}; run the "
+                "command on a node whose kv.backend or kv.backends setting names one"
+            )
+        options = BucketOptions(name, Any, None, "quorum", self.timeout)
+        was_durable = name in self.durable.declared.names
+        embedded = self._embedded_bucket(options, was_durable or (durable and not to_engine))
+        external = self._engines.bucket(options, was_durable and to_engine)
+        return (embedded, external) if to_engine else (external, embedded)
+
+    async def names(self, wait: float, problems: list[str] | None = None) -> list[str]:
+        """Return the names of the non-empty buckets, as described in `Kv.buckets`."""
+        deadline = self.driver.deadline_after(wait)
+        found = await find_buckets(self.driver, self._kernel.access, deadline)
+        durable: Iterable[str] = self.durable.declared.names
+        if durable and self._kernel.log.has_leader:  # Only then can empty ones be filtered out.
+            durable = (await self.durable.usage(deadline)).buckets
+        if self._engines is not None:
+            found += await self._engines.find_buckets(wait, problems)
+        return sorted({*found, *self.visible(durable)})[:BUCKETS_MAX]
+
+    def visible(self, buckets: Iterable[str]) -> tuple[str, ...]:
+        """Return those of the buckets that the caller may know about."""
+        return tuple(name for name in buckets if is_visible(self._kernel.access, name))

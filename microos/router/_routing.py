@@ -1,0 +1,333 @@
+"""A node's routing state, and the entry point for its outgoing calls.
+
+Applications configure and inspect it through `node.router` (`router/_router.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from microos._base import limits, shared_state
+from microos._base.types import is_in_region
+from microos._cluster.calls.data_path import DataPath
+from microos._cluster.calls.outgoing import CallerStreams
+from microos._cluster.kernel import Kernel
+from microos._cluster.membership.ring_membership import advert_of
+from microos._execution.handle import run_inline
+from microos._execution.portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
+from microos._telemetry.durations import SpanDurations
+from microos.discovery._discovery import Discovery
+from microos.errors import LimitError
+from microos.gossip.members import MemberState
+from microos.router._call import CallDispatcher, DispatchContext
+from microos.router._middleware import CallMiddleware, EndpointContract
+from microos.router._policy import Policy
+from microos.router._reports import FailureReports
+from microos.router._selection import InstanceSelector
+from microos.router._split import SplitOutcomes, TrafficSplit
+from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
+from microos.router._view import EndpointView, ServiceView
+
+LOCK_TIMEOUT = 0.1
+"""Seconds that a membership change waits for another thread to release the routing state."""
+
+
+class Routing:
+    """The instances, policies and traffic splits of every endpoint that this node calls."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        discovery: Discovery,
+        *,
+        middleware: Sequence[CallMiddleware] = (),
+        timeout: float,
+        zone: str = "",
+        adapter: Adapter = SameLoopAdapter(),  # noqa: B008 - it has no state
+    ) -> None:
+        self._kernel = kernel
+        self._discovery = discovery
+        self.clock = kernel.runtime.clock
+        self.random = kernel.runtime.random("router")
+        self._policies: dict[str, Policy] = {"*": Policy()}
+        self._services: dict[str, ServiceView] = {}
+        self._endpoints: dict[str, EndpointView] = {}
+        self._known: dict[str, None] = {}
+        self._splits: dict[str, TrafficSplit] = {}
+        self._zone = zone
+        self._reports = FailureReports(kernel)
+        self._callers = 1
+        self._callers_in_zone = 1.0
+        durations = SpanDurations(
+            kernel.telemetry.metrics,
+            "microos_rpc_duration_seconds",
+            "Client-side call latency, including all retries.",
+            "endpoint",
+        )
+        self._attempts = SpanDurations(
+            kernel.telemetry.metrics,
+            "microos_attempt_duration_seconds",
+            "Client-side latency of each attempt, by the instance that it was sent to.",
+            "callee",
+            "callee_instance",
+        )
+        self._shared = DispatchContext(
+            self._endpoints,
+            self.endpoint,
+            timeout,
+            self.random,
+            kernel.access,
+            kernel.telemetry.recorder,
+            durations,
+        )
+        self.has_middleware = bool(middleware)
+        self._loop_middleware = [adapt_middleware(m, SameLoopAdapter()) for m in middleware]
+        adapted = [adapt_middleware(each, adapter) for each in middleware]
+        self._caller = CallDispatcher(self._shared, kernel.calls, adapted, adapter.run_function)
+        # Register this after service discovery's callback, because it reads the catalog that the
+        # discovery callback updates.
+        kernel.members.on_change(self._update_members)
+
+    def set_policy(self, pattern: str, policy: Policy) -> None:
+        """Set the policy for a valid pattern, as described in `Router.apply`."""
+        if pattern not in self._policies and len(self._policies) >= limits.ROUTER_POLICIES:
+            raise LimitError(
+                f"cannot add a policy for {pattern!r}: the limit of {limits.ROUTER_POLICIES} "
+                "policies has been reached; use SERVICE.* to cover several endpoints",
+                reason="count",
+            )
+        self._policies[pattern] = policy
+        for endpoint in self._endpoints.values():
+            with shared_state.lock:
+                endpoint.set_policy(self._policy(endpoint.name))
+
+    def call(
+        self,
+        contract: EndpointContract,
+        arguments: tuple[Any, ...],
+        *,
+        timeout: float | None = None,
+        key: str | None = None,
+        only: InstanceSelector | None = None,
+        streams: CallerStreams | None = None,
+    ) -> Coroutine[Any, Any, Any]:
+        """Return a coroutine that calls an endpoint on the best available instance.
+
+        Args:
+            contract: The endpoint's name, encoding and defaults.
+            arguments: The handler's positional arguments.
+            timeout: Seconds allowed for all attempts combined, or `inf` for no limit. Defaults to
+                the contract's timeout and then to the node's default. Inside a handler, the timeout
+                is capped by the handler's deadline.
+            key: An affinity key. Calls with equal keys are routed to the same instance for as long
+                as that instance is usable.
+            only: Restricts which instances may be called.
+            streams: The call's streams. The call doesn't return until they have ended.
+
+        Raises:
+            NoMemberError: If no instance is available (`unknown_service` or `none_usable`).
+            CircuitOpenError: If every circuit is open. `facts["retry_after"]` is the number of
+                seconds to wait.
+            UnavailableError: If the call wasn't executed (`deadline`, `draining` and others).
+            UncertainError: If the call may have been executed (`deadline` or `connection_lost`).
+            RejectedError: If the callee rejected the arguments or denied the caller.
+            RemoteError: If the handler raised an exception.
+            ValueError: If the endpoint name has no service prefix, or the timeout isn't positive.
+        """
+        return self._caller.call(contract, arguments, timeout, key, only, streams)
+
+    def call_on(self, path: DataPath | None, *call: Any) -> Coroutine[Any, Any, Any]:
+        """Like `call`, but for `DataPaths.run`, and with all arguments passed by position."""
+        if path is None:
+            return self._caller.call(*call)
+        dispatcher: CallDispatcher | None = path.parts.get(self)
+        if dispatcher is None:
+            dispatcher = CallDispatcher(self._shared, path.calls, self._loop_middleware, run_inline)
+            path.parts[self] = dispatcher
+        return dispatcher.call(*call)
+
+    def statistics(self) -> RouterStatistics:
+        """Return statistics for the endpoints that this node has called, and their instances."""
+        now = self.clock.now()
+        return RouterStatistics(
+            endpoints=tuple(
+                EndpointStatistics(e.name, e.calls, e.successes, e.errors, e.retries)
+                for _, e in sorted(self._endpoints.items())
+            ),
+            instances=tuple(
+                statistics
+                for _, view in sorted(self._services.items())
+                for statistics in _instances(view, now)
+            ),
+        )
+
+    def open_circuits(self) -> list[tuple[str, str, float]]:
+        """Return the endpoint, the node ID and the age in seconds of each open circuit."""
+        now = self.clock.now()
+        with shared_state.lock:
+            return [
+                (name, node_id, now - since)
+                for name, endpoint in sorted(self._endpoints.items())
+                if endpoint.circuits is not None
+                for node_id, since in endpoint.circuits.open_since(now).items()
+            ]
+
+    def missing_services(self, since: float) -> list[str]:
+        """Return the services without instances that this node has tried to call since then."""
+        views = sorted(self._services.items())
+        return [
+            name[: limits.SERVICE_NAME_LENGTH]  # Callers may use names that no service can have.
+            for name, view in views
+            if view.missed_at > since and not view.instances
+        ]
+
+    def set_splits(self, splits: Mapping[str, Mapping[str, float]]) -> None:
+        """Replace all traffic splits.
+
+        Args:
+            splits: The shares of each split, keyed by name, in the form that `TrafficSplit` takes.
+        """
+        before, self._splits = self._splits, {}
+        for name, shares in splits.items():
+            split = before.get(name)
+            if split is None or split.shares != shares:
+                split = TrafficSplit(name, shares)
+            self._splits[name] = split
+        for view in self._services.values():
+            view.splits = self._splits_for(view.service)
+
+    def _splits_for(self, service: str) -> tuple[TrafficSplit, ...]:
+        matching = (split for split in self._splits.values() if split.service == service)
+        return tuple(sorted(matching, key=lambda split: split.priority))
+
+    def split_outcomes(self) -> dict[str, dict[str, SplitOutcomes]]:
+        """Return recent call and error counts, keyed by split name and then by version or label."""
+        return {name: dict(split.outcomes) for name, split in self._splits.items()}
+
+    # Services and endpoints.
+
+    def _update_members(self) -> None:
+        """Refresh every service's instances after a membership change."""
+        for name in self._discovery.services():
+            self._known[name] = None
+        while len(self._known) > limits.ROUTER_SERVICES:
+            del self._known[next(iter(self._known))]
+        # Assume that every live node is a caller. Simulations show that even a tenfold overestimate
+        # doesn't degrade load balancing.
+        alive = [
+            member for member in self._kernel.members.all() if member.state is MemberState.ALIVE
+        ]
+        self._callers = max(1, len(alive))
+        if self._zone:
+            zones = [advert_of(member).zone for member in alive]
+            in_region = sum(is_in_region(zone, self._zone) for zone in zones)
+            self._callers_in_zone = max(1, zones.count(self._zone)) / max(1, in_region)
+        others = [member for member in alive if member.node_id != self._kernel.node_id]
+        self._reports.read(others)
+        for view in self._services.values():
+            self._update(view)
+
+    def _update(self, view: ServiceView) -> None:
+        # Don't stall gossip while a slow signal handler has interrupted the lock's holder.
+        if not shared_state.lock.acquire(timeout=LOCK_TIMEOUT):
+            self.clock.call_at(self.clock.now() + 10 * LOCK_TIMEOUT, partial(self._update, view))
+            return
+        try:
+            self._sync(view)
+        finally:
+            shared_state.lock.release()
+
+    def _sync(self, view: ServiceView) -> None:
+        instances = self._discovery.instances(view.service)
+        view.sync(
+            instances,
+            self._callers,
+            failing=self._reports.failing(view.service, [i.node for i in instances]),
+            zone=self._zone,
+            callers_in_zone=self._callers_in_zone,
+        )
+
+    def endpoint(self, name: str) -> EndpointView:
+        """Return an endpoint's view, creating it on first use.
+
+        Raises:
+            ValueError: If the name lacks a service or function part.
+        """
+        endpoint = self._endpoints.get(name) or self._create_endpoint(name)
+        if not endpoint.view.was_known:
+            endpoint.view.reason = self._kernel.readiness.reason()
+        return endpoint
+
+    def _create_endpoint(self, name: str) -> EndpointView:
+        service, _, function = name.rpartition(".")
+        if not service or not function:
+            raise ValueError(f"{name!r} is not a valid endpoint name; use SERVICE.FUNCTION")
+        self._evict_idle_endpoint()
+        view = self._services.get(service)
+        if view is None:
+            view = self._services[service] = ServiceView(
+                service, self._kernel.node_id, self.random, self._attempts
+            )
+            view.was_known = service in self._known
+            view.services = self._known
+            view.balancer.on_failing = partial(
+                self._kernel.tasks.portal.marshal(self._reports.add), service
+            )
+            view.splits = self._splits_for(service)
+            self._update(view)
+        observe = partial(self._kernel.tasks.portal.marshal(self._kernel.telemetry.emit), "router")
+        endpoint = EndpointView(name, view, self._policy(name), self.random, observe)
+        self._endpoints[name] = view.endpoints[name] = endpoint
+        return endpoint
+
+    def _evict_idle_endpoint(self) -> None:
+        """Evict an endpoint with no calls in flight if the endpoint cache is full."""
+        if len(self._endpoints) < limits.ROUTER_ENDPOINTS:
+            return
+        idle = next((e for e in self._endpoints.values() if not e.in_progress), None)
+        if idle is None:
+            raise LimitError(
+                f"cannot call more than {limits.ROUTER_ENDPOINTS} distinct endpoints "
+                "concurrently; wait for in-flight calls to complete",
+                reason="count",
+            )
+        del self._endpoints[idle.name], idle.view.endpoints[idle.name]
+        if not idle.view.endpoints:
+            del self._services[idle.view.service]
+
+    def _policy(self, name: str) -> Policy:
+        """Return the policy for the most specific matching pattern."""
+        patterns = (name, name.rpartition(".")[0] + ".*", "*")
+        return next(self._policies[p] for p in patterns if p in self._policies)
+
+    def check(self) -> None:
+        """Assert all invariants."""
+        assert len(self._endpoints) <= limits.ROUTER_ENDPOINTS
+        assert len(self._known) <= limits.ROUTER_SERVICES
+        assert sum(len(view.endpoints) for view in self._services.values()) == len(self._endpoints)
+        for view in self._services.values():
+            with shared_state.lock:
+                view.check()
+
+
+def _instances(view: ServiceView, now: float) -> list[InstanceStatistics]:
+    with shared_state.lock:
+        return [
+            InstanceStatistics(
+                service=view.service,
+                node=candidate.node_id,
+                in_flight=candidate.in_flight,
+                suspect=candidate.is_gossip_suspect or now < candidate.suspect_until,
+                breakers={
+                    endpoint.name: endpoint.circuits.states()[candidate.node_id]
+                    for _, endpoint in sorted(view.endpoints.items())
+                    if endpoint.circuits is not None
+                    and candidate.node_id in endpoint.circuits.states()
+                },
+            )
+            for candidate in sorted(
+                view.balancer.candidates, key=lambda candidate: candidate.node_id
+            )
+        ]
