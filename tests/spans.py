@@ -15,6 +15,6 @@ def new_recorder(**settings: Any) -> SpanRecorder:
     return SpanRecorder(time.monotonic, time.time, Random(7), TraceSettings(**settings))
 
 
-def trace_id_of(span: OpenSpan) -> str:
-    assert isinstance(span, RecordedSpan)
-    return span.trace.id.hex()
+def trace_id_of(span: OpenSpan | RecordedSpan) -> str:
+    recorded = span._span if isinstance(span, OpenSpan) else span
+    return recorded.trace.id.hex()

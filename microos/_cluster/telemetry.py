@@ -11,7 +11,7 @@ from microos._cluster.statistics import QueueStatistics
 from microos._cluster.tasks import NodeTasks
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.log_record import log_event
-from microos._telemetry.metric_registry import MetricFamily, PlatformRegistry
+from microos._telemetry.metric_registry import MetricFamily, NodeRegistry
 from microos._telemetry.span_recorder import SpanRecorder
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ class NodeTelemetry:
         self._tasks = tasks
         self._followers: dict[type, list[Callable[[Any], None]]] = {}
         self._queues: list[Callable[[], tuple[QueueStatistics, ...]]] = []
-        self.metrics = PlatformRegistry()
+        self.metrics = NodeRegistry()
         self.cluster_collectors: dict[str, ClusterCollector] = {}
         self.recorder = SpanRecorder(
             runtime.clock.timer, runtime.clock.wall, runtime.random("trace"), local.settings.trace

@@ -64,7 +64,7 @@ def _read_foreign_values() -> None:
 
 
 def _note_inherited_values() -> None:
-    process_registry.inherited = process_registry.collect(has_sources=False)
+    process_registry.inherited = registry.collect(has_sources=False)
     process_registry.inherited_foreign = list(_foreign_at_fork)
 
 

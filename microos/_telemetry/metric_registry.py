@@ -87,6 +87,7 @@ class Registry:
         self._lock = allocate_lock()
         self._metrics: dict[str, Any] = {}
         self._sources: list[Source] = []
+        self._node_sources: list[Source] = []
         self._labels: dict[str, str] = {}
         """Constant labels that are added to every metric."""
 
@@ -142,17 +143,14 @@ class Registry:
             has_sources: Whether to include the metrics from `add_source` callbacks. Defaults to
                 true.
         """
-        return self._collect(list(self._sources) if has_sources else [])
-
-    def _collect(self, sources: list[Source]) -> list[MetricFamily]:
         found = {metric.name: metric.collect() for metric in list(self._metrics.values())}
-        for source in sources:
+        for source in [*self._sources, *self._node_sources] if has_sources else ():
             found |= {family.name: family for family in source()}
         return [with_labels(found[name], self._labels) for name in sorted(found)]
 
 
-class PlatformRegistry(Registry):
-    """A registry that microos creates for a node or the process, and reads metric by metric."""
+class NodeRegistry(Registry):
+    """The registry of a node's own metrics, which its features also read one by one."""
 
     @property
     def by_name(self) -> Mapping[str, Any]:
@@ -160,12 +158,19 @@ class PlatformRegistry(Registry):
         return self._metrics
 
 
-class ProcessRegistry(PlatformRegistry):
-    """The process-wide registry, with what the nodes need to report it to their clusters."""
+class ProcessRegistry:
+    """What the nodes need from the process-wide registry to report it to their clusters.
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.node_sources: list[Source] = []
+    This isn't a subclass, because applications hold that registry and must not see these members.
+    """
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self.by_name: Mapping[str, Any] = registry._metrics
+        """See `NodeRegistry.by_name`."""
+        self.sources = registry._sources
+        """The callbacks from `Registry.add_source`."""
+        self.node_sources = registry._node_sources
         """The open nodes, which report their metrics to the cluster themselves."""
         self.inherited: list[MetricFamily] = []
         """The values at the time when this process was forked, which belong to its parent."""
@@ -174,16 +179,8 @@ class ProcessRegistry(PlatformRegistry):
 
     @property
     def labels(self) -> dict[str, str]:
-        """The constant labels from `set_labels`."""
-        return self._labels
-
-    @property
-    def sources(self) -> list[Source]:
-        """The callbacks from `add_source`."""
-        return self._sources
-
-    def collect(self, *, has_sources: bool = True) -> list[MetricFamily]:
-        return self._collect([*self._sources, *self.node_sources] if has_sources else [])
+        """The constant labels from `Registry.set_labels`."""
+        return self._registry._labels
 
 
 def with_labels(family: MetricFamily, labels: Mapping[str, str]) -> MetricFamily:
@@ -217,7 +214,8 @@ def prometheus_client_collectors(*, counts: bool) -> list[Any]:
     ]
 
 
-process_registry = ProcessRegistry()
-
-registry: Registry = process_registry
+registry: Registry = Registry()
 """The process-wide default registry, which also includes the metrics of any open node."""
+
+
+process_registry = ProcessRegistry(registry)

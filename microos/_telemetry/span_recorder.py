@@ -30,7 +30,7 @@ from itertools import count
 from math import inf
 from random import Random as SystemRandom
 from struct import Struct
-from typing import Any, Protocol, Self, runtime_checkable
+from typing import Any, Protocol, Self
 
 import msgspec
 
@@ -136,56 +136,10 @@ class DurationSink(Protocol):
     def add(self, name: str, error: BaseException | None, duration: float) -> None: ...
 
 
-@runtime_checkable
-class OpenSpan(Protocol):
-    """A span in progress, as returned by `microos.span`.
-
-    Use it as a context manager. It becomes the current span when the block is entered, and ends
-    when the block exits. Use `span[name] = value` to set a field.
-
-    Example:
-        >>> with microos.span("checkout", order="o-1") as span:
-        ...     span["cents"] = 995
-        ...     span.event("paid")
-        >>> span.name, span.error
-        ('checkout', '')
-    """
-
-    name: str
-    """The name of the operation. You can change the name while the span is open."""
-    duration: float
-    """The duration in seconds, or 0 while the span is open."""
-    error: str
-    """The type and message of the exception that ended the span, or an empty string."""
-
-    def __setitem__(self, name: str, value: Any) -> None:
-        """Set a field. Values other than numbers, booleans and None are converted to strings."""
-
-    def event(self, text: str) -> None:
-        """Add an event to the span, timestamped with the current time.
-
-        A span holds at most 64 events; subsequent events are discarded.
-
-        Args:
-            text: A description of the event, truncated to 1,000 characters.
-        """
-
-    def keep(self) -> None:
-        """Retain this trace even if it isn't slow, didn't fail and wasn't sampled.
-
-        The `trace.rate` limit still applies.
-        """
-
-    def __enter__(self) -> Self: ...
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None: ...
-
-
 class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     """A span as its node records it, both while it is open and after it has ended.
 
-    Applications know it only as an `OpenSpan`. The two are one object, because every call creates
-    spans and a wrapper would slow it down.
+    Applications only see it through an `OpenSpan`, which microos's own spans do without.
     """
 
     trace: LocalTrace
@@ -211,7 +165,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     """The result of `capture_traceback`."""
 
     def __repr__(self) -> str:
-        return f"<OpenSpan {self.name}>"
+        return f"<RecordedSpan {self.name}>"
 
     def __setitem__(self, name: str, value: Any) -> None:
         self.fields = {**self.fields, safe_str(name): to_field_value(value)}
@@ -328,6 +282,73 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
             yield
         finally:
             _current.reset(token)
+
+
+class OpenSpan(msgspec.Struct, eq=False, gc=False):
+    """A span in progress, as returned by `microos.span`.
+
+    Use it as a context manager. It becomes the current span when the block is entered, and ends
+    when the block exits. Use `span[name] = value` to set a field.
+
+    Example:
+        >>> with microos.span("checkout", order="o-1") as span:
+        ...     span["cents"] = 995
+        ...     span.event("paid")
+        >>> span.name, span.error
+        ('checkout', '')
+    """
+
+    _span: RecordedSpan
+
+    @property
+    def name(self) -> str:
+        """The name of the operation. You can change the name while the span is open."""
+        return self._span.name
+
+    @name.setter
+    def name(self, name: str) -> None:
+        self._span.name = name
+
+    @property
+    def duration(self) -> float:
+        """The duration in seconds, or 0 while the span is open."""
+        return self._span.duration
+
+    @property
+    def error(self) -> str:
+        """The type and message of the exception that ended the span, or an empty string."""
+        return self._span.error
+
+    def __repr__(self) -> str:
+        return f"<OpenSpan {self.name}>"
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        """Set a field. Values other than numbers, booleans and None are converted to strings."""
+        self._span[name] = value
+
+    def event(self, text: str) -> None:
+        """Add an event to the span, timestamped with the current time.
+
+        A span holds at most 64 events; subsequent events are discarded.
+
+        Args:
+            text: A description of the event, truncated to 1,000 characters.
+        """
+        self._span.event(text)
+
+    def keep(self) -> None:
+        """Retain this trace even if it isn't slow, didn't fail and wasn't sampled.
+
+        The `trace.rate` limit still applies.
+        """
+        self._span.keep()
+
+    def __enter__(self) -> Self:
+        self._span.__enter__()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._span.__exit__(kind, error, traceback)
 
 
 def _describe(error: BaseException) -> tuple[str, bool]:
@@ -696,14 +717,13 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
         recorder = recorders[0] if recorders else _without_node
     if parent is not None:
         sent = select_trace_headers(parent.items())
-        return recorder.received("span", name, extract_parent(sent), found)
-    return recorder.span("span", name, found)
+        return OpenSpan(recorder.received("span", name, extract_parent(sent), found))
+    return OpenSpan(recorder.span("span", name, found))
 
 
 def server_span(name: str, parent: Mapping[str, str] | None, **fields: Any) -> RecordedSpan:
     """Like `span`, but for an incoming HTTP request."""
-    found = span(name, parent=parent, **fields)
-    assert isinstance(found, RecordedSpan)
+    found = span(name, parent=parent, **fields)._span
     found.kind = SERVER
     return found
 

@@ -25,6 +25,7 @@ from microos._telemetry.metric_registry import (
     Source,
     process_registry,
     prometheus_client_collectors,
+    registry,
     with_labels,
 )
 from microos.metrics._reports import (
@@ -67,7 +68,7 @@ class ProcessShare:
     def counts(self, select: Callable[[MetricSets], MetricSets]) -> MetricSets:
         """Return the selected metrics that can be read without running application code."""
         families = [
-            *process_registry.collect(has_sources=False),
+            *registry.collect(has_sources=False),
             *map(with_process_labels, process_metrics.collect()),
         ]
         found = select(merge_by_name(from_families(families), prometheus_client_counts()))

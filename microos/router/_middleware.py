@@ -141,7 +141,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
     @property
     def span(self) -> OpenSpan:
         """The call's tracing span (see `microos.span`)."""
-        return self._span
+        return OpenSpan(self._span)
 
     def _token_for(self, node_id: NodeId) -> str:
         """Return the token to send to an instance."""

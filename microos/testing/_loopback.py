@@ -114,7 +114,7 @@ class nodes:
     def _begin_shutdown(self) -> None:
         """Start shutting down all nodes concurrently, which is faster than one at a time."""
         while self._blocks:
-            self._blocks.pop().begin_exit()
+            self._blocks.pop()._begin_exit()
 
     def _setup_steps(self, cluster: LocalCluster[Any]) -> Iterator[Any]:
         """Start each step in its node's event loop. The caller awaits it, unless it blocked."""
@@ -235,7 +235,7 @@ class _TrioBlock:
     def __init__(self, *services: Service, **options: Any) -> None:
         self._manager = open_in_trio(*services, **options)
         self._opened, self._closing, self._closed = trio.Event(), trio.Event(), trio.Event()
-        self.begin_exit = self._closing.set
+        self._begin_exit = self._closing.set
         self._node: Node | None = None
         self._error: BaseException | None = None
 
@@ -263,7 +263,7 @@ class _TrioBlock:
         return self._node
 
     async def __aexit__(self, *exception: object) -> None:
-        self.begin_exit()
+        self._begin_exit()
         with trio.CancelScope(shield=True):
             await self._closed.wait()
         if self._error is not None:

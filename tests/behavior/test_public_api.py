@@ -88,6 +88,7 @@ async def test_every_reachable_attribute_is_documented(app: App) -> None:
         *(node.router.select("shop"), node.router.statistics(), node.monitor.services()),
         *(node.db.table("orders", database="shop"), node.metrics.collect()),
         *(registry, histogram, histogram.labels(), histogram.time(), log.get("shop")),
+        metrics.registry,
         *(microos.UnavailableError(), auth.acting_as(None), lock),
     ]
     async with lock as lease:

@@ -19,7 +19,7 @@ from microos._cluster.kernel import Kernel
 from microos._node.node import Node
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FACTOR, SpanDurations
-from microos._telemetry.metric_registry import PlatformRegistry, Registry
+from microos._telemetry.metric_registry import NodeRegistry, Registry
 from microos.errors import ConflictError, RejectedError, RemoteError
 from microos.metrics._archive import POINT_BYTES, _merge
 from microos.metrics._history import KINDS, NAMES_MAX, History, HistoryQuery, PointStore
@@ -60,7 +60,7 @@ class Recorded:
     """The history of a node that runs without a cluster."""
 
     def __init__(self) -> None:
-        self.clock, registry = Clock(), PlatformRegistry()
+        self.clock, registry = Clock(), NodeRegistry()
         labels = {"rpc": ["endpoint"], "handler": ["endpoint"], "attempt": ["callee", "instance"]}
         self.durations = {
             kind: SpanDurations(

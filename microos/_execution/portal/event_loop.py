@@ -414,15 +414,15 @@ class AsyncioBlock(HeldBlock):
             self._was_interrupted = True
             self._task.cancel()
 
-    def begin_exit(self, error: BaseException | None = None) -> None:
+    def _begin_exit(self, error: BaseException | None = None) -> None:
         """Start exiting the node's context manager. `__aexit__` waits for the exit to complete."""
         self._is_in_block = False
-        super().begin_exit(error)
+        super()._begin_exit(error)
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._process != forks.process:
             return  # This is a forked child, and the node's thread only exists in the parent.
-        self.begin_exit(error)
+        self._begin_exit(error)
         abort = None if self._abort is None else partial(self._abort, self._value)
         cancellation = await _wait_shielded(self._ended, abort)
         is_ours = self._was_interrupted and self._task.uncancel() <= self._cancelling

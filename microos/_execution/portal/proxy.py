@@ -271,7 +271,7 @@ class HeldBlock:
         self._held: RunningBlock
         self._end: Callable[[], None]
 
-    def begin_exit(self, error: BaseException | None = None) -> None:
+    def _begin_exit(self, error: BaseException | None = None) -> None:
         """Start exiting the node's context manager, without waiting for it to finish."""
         if self._process == forks.process:
             if self._on_exit is not None:

@@ -436,7 +436,7 @@ class ThreadBlock(HeldBlock):
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._process != forks.process:
             return  # This is a forked child, and the node's thread only exists in the parent.
-        self.begin_exit(error)
+        self._begin_exit(error)
         try:
             shared_state.wait_unlocked(self._updates.get)
         except BaseException as interruption:  # Raised by a signal handler.
