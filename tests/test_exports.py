@@ -305,15 +305,12 @@ def test_import_microos_loads_few_modules() -> None:
 
 
 RARE = {
-    *(
-        "microos._admin.operations",
-        "microos._admin.server",
-        "microos._admin.registry",
-    ),
-    *("microos.trace._export", "microos.kv._near_cache"),
-    "microos.db._service",
+    "microos._admin.operations",
+    "microos._admin.registry",
+    "microos._admin.server",
+    "microos.trace._export",
 }
-"""Modules that few nodes need. They are imported at their first use."""
+"""Modules that only a control connection or a trace exporter needs."""
 
 
 def test_opening_a_node_loads_no_rare_module() -> None:

@@ -31,6 +31,7 @@ from microos.kv._engine_bucket import BucketEngines
 from microos.kv._gateway import StoreGateway
 from microos.kv._kv import Kv
 from microos.kv._losses import DataLossReporter
+from microos.kv._near_cache import NearCache
 from microos.log._levels import LevelOverrides
 from microos.log._logs import Logs
 from microos.metrics._history import History
@@ -161,7 +162,8 @@ def build_features(
         engines = BucketEngines(kernel, ring_store)
     durable_store = DurableStore(kernel, engines.require_embedded if engines else do_nothing)
     losses = DataLossReporter(kernel, ring_store)
-    buckets = Buckets(kernel, ring_store, durable_store, settings.kv.timeout, engines)
+    near_cache = NearCache(kernel, ring_store.watches)
+    buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)
     kv = Kv(kernel, buckets, losses.machine)
     if settings.ring.participate:
         StoreGateway(kernel, ring_store, durable_store).serve()

@@ -25,6 +25,7 @@ from microos._execution.handle import Handle, any_thread, in_caller, in_node
 from microos._security.access import acting_as, actor
 from microos.config._config import Config
 from microos.db._backend import FieldKind, url_text
+from microos.db._service import Assignments, ServedDatabase, assignments, build_database_service
 from microos.db._session_outbox import Outbox
 from microos.db._table import Table
 from microos.discovery._discovery import Discovery
@@ -216,9 +217,6 @@ class Databases(Handle):
             ValueError: If an argument is invalid, or this node already serves `name`.
             ImportError: If the driver isn't installed. The message names the extra to install.
         """
-        # Import lazily, because few nodes serve a database.
-        from microos.db._service import ServedDatabase, build_database_service
-
         require_str("name", name)
         url = url_text(url)
         require_count("threads", threads)
@@ -344,8 +342,6 @@ class Databases(Handle):
         Raises:
             RejectedError: If a healthy node still serves the database, or if the name is unknown.
         """
-        from microos.db._service import Assignments, assignments
-
         self._kernel.access.require_scope("db.deregister", "microos:db:write")
         instances = self._discovery.instances(f"db.{name}")
         nodes = [instance.name for instance in instances if instance.health != "critical"]

@@ -12,10 +12,11 @@ from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
 from microos.kv._durable_bucket import DurableBucket
 from microos.kv._engine_bucket import BucketEngines
+from microos.kv._near_cache import NearCache
+from microos.kv._near_cached_bucket import NearCachedBucket
 from microos.kv._ring_bucket import (
     BUCKETS_MAX,
     InternalBucket,
-    NearCacheHolder,
     RingBucket,
     find_buckets,
 )
@@ -35,6 +36,7 @@ class Buckets:
         kernel: Kernel,
         driver: StoreDriver,
         durable: DurableStore,
+        near_cache: NearCache,
         timeout: float,
         engines: BucketEngines | None = None,
     ) -> None:
@@ -43,7 +45,7 @@ class Buckets:
         self.timeout = timeout
         self._kernel = kernel
         self._engines = engines
-        self._near = NearCacheHolder()
+        self._near_cache = near_cache
 
     def is_external(self, name: str) -> bool:
         """Return whether the settings put a bucket on an external engine. Thread-safe."""
@@ -62,21 +64,14 @@ class Buckets:
     ) -> Bucket[Any]:
         if durable:
             return DurableBucket(options, self._kernel, self.driver, self.durable)
-        shared = self.driver, self._kernel.access, self.durable.declared, self._near
-        if not near_cache:
-            return RingBucket(options, *shared, evict=evict)
-        from microos.kv._near_cache import NearCache, NearCachedBucket
-
-        if self._near.cache is None:
-            cache = NearCache(self._kernel, self.driver.watches)
-            if vars(self._near).setdefault("cache", cache) is cache:  # Another thread may have won.
-                self._kernel.tasks.portal.marshal(cache.attach)()
-        return NearCachedBucket(options, *shared, evict=evict)
+        shared = self.driver, self._kernel.access, self.durable.declared, self._near_cache
+        kind = NearCachedBucket if near_cache else RingBucket
+        return kind(options, *shared, evict=evict)
 
     def internal(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
         """Return one of the platform's own buckets, which applications can't open. Thread-safe."""
         options = BucketOptions(name, type, ttl, "quorum", self.timeout)
-        shared = self.driver, self._kernel.access, self.durable.declared, self._near
+        shared = self.driver, self._kernel.access, self.durable.declared, self._near_cache
         return InternalBucket(options, *shared, evict=False)
 
     def ends_of_move(

@@ -42,7 +42,7 @@ from microos.kv._bucket import Bucket, Item
 
 if TYPE_CHECKING:
     from microos.kv._engine_bucket import EngineBucket
-    from microos.kv._near_cache import NearCachedBucket
+    from microos.kv._near_cached_bucket import NearCachedBucket
     from microos.kv._ring_bucket import RingBucket
 
 _logger = logging.getLogger("microos.kv")

@@ -28,22 +28,16 @@ Consistency" (SOSP 1989). Unlike there, writers never wait for leases, so stalen
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base import limits, shared_state
 from microos._cluster.kernel import Kernel
-from microos._execution.handle import in_caller
 from microos._telemetry.metric import Counter, Gauge
-from microos.kv._bucket import BucketOptions, ConsistencyLevel, K, _encode_key, values_of
-from microos.kv._ring_bucket import RingBucket
 from microos.kv._watches import KeyWatches, StreamLease
 from microos.ring.entry import HEADER_SIZE, expiry_of, is_newer, is_tombstone, value_of
 from microos.ring.quorum import quorum_size
-from microos.ring.ring import slot_of
-
-T = TypeVar("T")
 
 RECORD_OVERHEAD = 2048
 """The measured bytes that a cached key and its watch use, in addition to the name and value."""
@@ -94,6 +88,8 @@ class NearCache:
         self._is_update_pending = False
         self._watched: set[bytes] = set()
         self._ring = kernel.ring.current()[0]
+        self.is_enabled = False
+        """Whether any bucket reads through this cache. If none does, writes needn't invalidate."""
 
         def metric(kind: Any, name: str, help: str, *labels: str) -> Any:
             registry = kernel.telemetry.metrics
@@ -109,6 +105,14 @@ class NearCache:
         self._declined = metric(Counter, "declined", "Keys that an owner had no room to watch.")
         self._entries = metric(Gauge, "entries", "Keys in the near cache.")
         self._bytes = metric(Gauge, "bytes", "Memory used by the near cache.")
+
+    def enable(self) -> None:
+        """Start following changes. That costs traffic, so it waits until a bucket asks for it."""
+        with shared_state.lock:
+            was_enabled = self.is_enabled
+            self.is_enabled = True
+        if not was_enabled:
+            self._kernel.tasks.portal.marshal(self._subscribe)()
 
     def get(self, name: bytes) -> NearRecord | None:
         """Return a key's record if it may be served."""
@@ -192,8 +196,9 @@ class NearCache:
 
     # Called in the node's thread.
 
-    def attach(self) -> None:
+    def _subscribe(self) -> None:
         """Subscribe to the change streams and to the ring."""
+        self._ring = self._kernel.ring.current()[0]
         self._watches.cache = self
         self._kernel.ring.on_change(self._on_ring_change)
         self._kernel.machines.on_history_replaced(self.clear)
@@ -245,112 +250,3 @@ class NearCache:
         with shared_state.lock:
             moved = [name for name, r in self._records.items() if before[r.slot] != after[r.slot]]
         self.invalidate(moved, "unconfirmed")
-
-
-class NearCachedBucket(RingBucket[T]):
-    """An in-memory bucket that serves `get`, `get_many` and `exists` from the near cache."""
-
-    def __init__(self, options: BucketOptions, *arguments: Any, evict: bool) -> None:
-        super().__init__(options, *arguments, evict=evict)
-        assert isinstance(self._near.cache, NearCache)
-        self._cache = self._near.cache
-        self._count_hit = self._cache.hits.labels(self.name).inc
-        self._count_miss = self._cache.misses.labels(self.name).inc
-
-    def _find(
-        self, key: str | bytes, consistency: ConsistencyLevel | None, timeout: float | None
-    ) -> NearRecord | None:
-        """Return the key's record on a hit. An explicit consistency level bypasses the cache."""
-        if consistency is not None:
-            return None
-        if timeout is not None:
-            self._resolve_timeout(timeout)
-        record = self._cache.get(self._prefix + _encode_key(key))
-        if record is None:
-            self._count_miss()
-        else:
-            self._check("kv.read")
-            self._count_hit()
-        return record
-
-    def _get_cached(self, key: bytes) -> T | None:
-        """Return the cached value, or None if there is none. Thread-safe."""
-        record = self._find(key, None, None)
-        if record is None or record.value is None:
-            return None
-        return self._decode_value(key, record.value)
-
-    @in_caller
-    async def get(
-        self,
-        key: str | bytes,
-        *,
-        consistency: ConsistencyLevel | None = None,
-        timeout: float | None = None,
-    ) -> T | None:
-        """Like `Bucket.get`, but use the near cache unless `consistency` is given."""
-        record = self._find(key, consistency, timeout)
-        if record is None:
-            return await super().get(key, consistency=consistency, timeout=timeout)
-        return None if record.value is None else self._decode_value(key, record.value)
-
-    @in_caller
-    async def exists(
-        self,
-        key: str | bytes,
-        *,
-        consistency: ConsistencyLevel | None = None,
-        timeout: float | None = None,
-    ) -> bool:
-        """Like `Bucket.exists`, but use the near cache unless `consistency` is given."""
-        record = self._find(key, consistency, timeout)
-        if record is None:
-            return await super().exists(key, consistency=consistency, timeout=timeout)
-        return record.value is not None
-
-    @in_caller
-    async def get_many(
-        self,
-        keys: Collection[K],
-        *,
-        consistency: ConsistencyLevel | None = None,
-        timeout: float | None = None,
-    ) -> dict[K, T]:
-        """Like `Bucket.get_many`, but use the near cache unless `consistency` is given."""
-        if isinstance(keys, str | bytes) or not keys:
-            return await super().get_many(keys, consistency=consistency, timeout=timeout)
-        records = {key: self._find(key, consistency, timeout) for key in keys}
-        found: dict[K, T] = {}
-        if missed := [key for key, record in records.items() if record is None]:
-            found = await super().get_many(missed, consistency=consistency, timeout=timeout)
-        for key, record in records.items():
-            if record is not None and record.value is not None:
-                found[key] = self._decode_value(key, record.value)
-        return {key: found[key] for key in records if key in found}
-
-    # A read from a single replica never fills the cache, because it may miss a local write.
-
-    @in_caller
-    async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
-        if consistency_one:
-            return await super()._read(key, consistency_one, wait)
-        token, started = self._reserve(key), self._cache.timer()
-        entry = await super()._read(key, consistency_one, wait)
-        self._cache.fill(self._prefix + key, token, entry, started)
-        return entry
-
-    @in_caller
-    async def _read_values(
-        self, names: Mapping[K, bytes], consistency_one: bool, wait: float
-    ) -> list[tuple[K, bytes]]:
-        if consistency_one:
-            return await super()._read_values(names, consistency_one, wait)
-        keys = list(names.values())
-        tokens, started = [self._reserve(key) for key in keys], self._cache.timer()
-        entries = await self._read_all(keys, consistency_one, wait)
-        for key, token, entry in zip(keys, tokens, entries, strict=True):
-            self._cache.fill(self._prefix + key, token, entry, started)
-        return values_of(names, entries)
-
-    def _reserve(self, key: bytes) -> NearRecord:
-        return self._cache.reserve(slot_of(self._seed, key), self._prefix + key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from microos._base import limits
 from microos._base.types import Version
@@ -22,6 +22,7 @@ from microos.kv._bucket import (
 from microos.kv._coordinator import StoreCoordinator
 from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
+from microos.kv._near_cache import NearCache
 from microos.kv._update import RingUpdateTarget
 from microos.ring.core import StoreCore
 from microos.ring.entry import EVICTABLE, HEADER_SIZE, SEPARATOR, name_of, ttl_to_ms
@@ -39,19 +40,6 @@ BUCKETS_MAX = 100
 _run, _run_all = StoreCoordinator.run, StoreCoordinator.run_all
 
 
-class WriteObserver(Protocol):
-    """The part of `NearCache` that writes use."""
-
-    def invalidate(self, names: Iterable[bytes]) -> None: ...
-    def clear(self, prefix: bytes) -> None: ...
-
-
-class NearCacheHolder:
-    """Shares a node's near cache with all of its buckets, including those opened before it."""
-
-    cache: WriteObserver | None = None
-
-
 class RingBucket(Bucket[T]):
     """A bucket that is replicated in memory on the ring."""
 
@@ -61,7 +49,7 @@ class RingBucket(Bucket[T]):
         driver: StoreDriver,
         access: Authorizer,
         durable: DurableNames,
-        near: NearCacheHolder,
+        near_cache: NearCache,
         *,
         evict: bool,
     ) -> None:
@@ -69,7 +57,7 @@ class RingBucket(Bucket[T]):
         self._driver = driver
         self._access = access
         self._durable = durable
-        self._near = near
+        self._cache = near_cache
         self._flags = EVICTABLE if evict else 0
         self._is_reserved = self.name.startswith(RESERVED_PREFIXES)
         self._seed = seed_of(self.name)
@@ -83,12 +71,12 @@ class RingBucket(Bucket[T]):
 
     def _invalidate(self, keys: Iterable[bytes]) -> None:
         """Drop keys from the near cache. Every write must call this, whatever its outcome."""
-        if self._near.cache is not None:
-            self._near.cache.invalidate([self._prefix + key for key in keys])
+        if self._cache.is_enabled:
+            self._cache.invalidate([self._prefix + key for key in keys])
 
     def _invalidate_prefix(self, prefix: bytes) -> None:
-        if self._near.cache is not None:
-            self._near.cache.clear(self._prefix + prefix)
+        if self._cache.is_enabled:
+            self._cache.clear(self._prefix + prefix)
 
     @in_caller
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:

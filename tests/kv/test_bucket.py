@@ -114,7 +114,8 @@ class Local:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))
         kernel = SimpleNamespace(access=Authorizer("", lambda denial: None), runtime=runtime)
         durable = cast(Any, SimpleNamespace(declared=DurableNames()))
-        buckets = Buckets(cast(Kernel, kernel), cast(StoreDriver, self), durable, 5.0)
+        near_cache = cast(Any, SimpleNamespace(is_enabled=False))
+        buckets = Buckets(cast(Kernel, kernel), cast(StoreDriver, self), durable, near_cache, 5.0)
         return Kv(cast(Kernel, kernel), buckets, DataLossMachine())
 
     def bucket(self, type: Any = Any, name: str = "things", **options: Any) -> Bucket[Any]:

@@ -11,7 +11,7 @@ import trio
 from microos._base import limits
 from microos.errors import NoQuorumError, UncertainError
 from microos.kv._bucket import Bucket
-from microos.kv._near_cache import NearCachedBucket
+from microos.kv._near_cached_bucket import NearCachedBucket
 from microos.kv._ring_bucket import RingBucket
 from microos.ring.messages import PollKeysRequest, WatchKeysRequest
 from microos.ring.watchers import ChangeStreamTable, CompletedPoll
