@@ -29,7 +29,7 @@ from microos.monitor._snapshot import DATA_LOSS_WINDOW
 from microos.ring.relay import FORWARD_AFTER
 from microos.ring.store import FILL_SHARE, TOMBSTONE_SHARE
 from microos.rpc import peer_clock
-from microos.task._cron import CLOCK_CORRECTION
+from microos.task._cron_ticker import CLOCK_CORRECTION
 
 ROOT = Path(__file__).parents[1]
 GUARANTEES = ROOT / "docs" / "guarantees.md"

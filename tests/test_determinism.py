@@ -173,7 +173,7 @@ class Lint(ast.NodeVisitor):
         if self._skip(node.name):
             return
         self._arguments(node)
-        # `Operation.invoke` always exhausts its generator, so the GC never has to finalize one.
+        # `AdminOperation.invoke` always exhausts its generator, so the GC never finalizes one.
         calls = {_last(each.func) for each in node.decorator_list if isinstance(each, ast.Call)}
         is_operation = bool(calls & {"operation", "view"})
         if not is_operation and any(isinstance(n, ast.Yield) for n in _own_nodes(node)):

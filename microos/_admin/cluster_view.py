@@ -15,13 +15,13 @@ from msgspec import Struct, field
 
 from microos._node.internals import features_of
 from microos.errors import MicroosError
+from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._findings import Finding
 
 if TYPE_CHECKING:
     from microos._admin.registry import AdminCaller
     from microos._node.node import Node
     from microos.discovery._instance import Instance
-    from microos.gossip.members import GossipMember
     from microos.metrics._traffic import CallSeries, NodeTraffic, TrafficHistory
     from microos.monitor._checks import CheckResult
 
@@ -241,8 +241,6 @@ async def failing_checks(caller: AdminCaller, service: str = "") -> list[CheckRe
 
 def current_members(node: Node) -> list[GossipMember]:
     """Return the members that haven't left, sorted by name."""
-    from microos.gossip.members import MemberState, listed_members
-
     members = (
         each for each in listed_members(node.members()) if each.state is not MemberState.LEFT
     )

@@ -13,7 +13,7 @@ class AccessControl:
 
     def __init__(self, policy: Authorizer) -> None:
         self._waits = CancelScopes()
-        policy.on_change.append(self._waits.cancel)
+        policy.on_change(self._waits.cancel)
 
     def until_rules_change(self) -> AbstractContextManager[object]:
         """Cancel the `with` block on a policy change, so that the caller can reauthorize."""

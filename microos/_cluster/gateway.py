@@ -69,10 +69,9 @@ class ClientGateway:
         Args:
             while_draining: See `CallDriver.serve`.
         """
-        assert endpoint not in self._calls.untrusted_handlers
-        self._calls.untrusted_handlers[endpoint] = self.as_caller(handler)
-        if while_draining:
-            self._calls.handlers.undrained[endpoint] = None
+        self._calls.serve_untrusted(
+            endpoint, self.as_caller(handler), while_draining=while_draining
+        )
 
     def as_caller(self, handler: Handler) -> Handler:
         """Wrap a handler so that it runs with the sender of each request as the current actor."""

@@ -205,8 +205,7 @@ class Kernel:
         roster = ClientRoster()
         self.machines.register(roster, lambda _: self.members.gossip.report(roster.members()))
         table = MemberTableServer(self.runtime.clock, self.members)
-        self.calls.untrusted_handlers[MEMBERS] = table.serve
-        self.calls.handlers.undrained[MEMBERS] = None
+        self.calls.serve_untrusted(MEMBERS, table.serve, while_draining=True)
 
     def _join_as_untrusted_client(self, parts: GroupParts, keys: RegisteredKeys) -> None:
         client = UntrustedClient(parts, keys, self.log, self.finder.seeds, self.quorum_probe)

@@ -9,6 +9,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import Address, BootId, NodeId
+from microos._telemetry.log_record import LogRecord, record
 
 FOREIGN_INTERVAL = 60.0
 """Minimum seconds between reports of foreign traffic from one host. Counters aren't affected."""
@@ -39,29 +40,6 @@ class LinkLost(msgspec.Struct, frozen=True):
     boot: BootId
     clean: bool
     """Whether either side closed the link gracefully. If not, the peer may have crashed."""
-
-
-class ConnectionReplaced(msgspec.Struct, frozen=True):
-    """A connection stopped delivering data, and was resumed on a new one without any loss."""
-
-    _logged_as = ("info", "connection_replaced")
-
-    node_id: NodeId
-    address: Address
-
-
-class ConnectionStalled(msgspec.Struct, frozen=True):
-    """A connection was closed, because its replacement stalled at the same byte."""
-
-    _logged_as = ("warning", "connection_stalled")
-
-    node_id: NodeId
-    address: Address
-    advice: str = (
-        "handshakes with this node succeed but data doesn't get through, which usually means that "
-        "the network drops large packets; lower the interface's MTU, clamp the TCP MSS, or allow "
-        "ICMP 'fragmentation needed' and 'packet too big' messages"
-    )
 
 
 class DialFailed(msgspec.Struct, frozen=True):
@@ -98,22 +76,7 @@ class ForeignTraffic(msgspec.Struct, frozen=True):
     """
 
 
-class FilesExhausted(msgspec.Struct, frozen=True):
-    """The process has run out of file descriptors for new connections, and will keep retrying."""
-
-    _logged_as = ("warning", "files_exhausted")
-
-
-LinkDiagnostic = (
-    LinkUp
-    | LinkLost
-    | ConnectionReplaced
-    | ConnectionStalled
-    | DialFailed
-    | DuplicateNodeId
-    | ForeignTraffic
-    | FilesExhausted
-)
+LinkDiagnostic = LinkUp | LinkLost | DialFailed | DuplicateNodeId | ForeignTraffic | LogRecord
 
 
 class TlsError(trio.BrokenResourceError):
@@ -180,7 +143,7 @@ class RejectionReporter:
         now = self._clock.now()
         if now >= self._exhausted_until:
             self._exhausted_until = now + FOREIGN_INTERVAL
-            self._emit(FilesExhausted())
+            self._emit(record("warning", "links.files_exhausted", {}))
 
     def check(self) -> None:
         """Assert all invariants."""

@@ -42,7 +42,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock, next_second
 from microos._base.duration import DerivedTimeouts
 from microos._base.types import Address, BootId, NodeId, RandomSource, is_untrusted
-from microos._net.diagnostics import ConnectionReplaced, ConnectionStalled, LinkDiagnostic
+from microos._net.diagnostics import LinkDiagnostic
 from microos._net.handshake import (
     Bye,
     HandshakeConnection,
@@ -55,6 +55,7 @@ from microos._net.handshake import (
 )
 from microos._net.network import ByteStream, Network, TlsSessionFactory
 from microos._security.user_credential import UserCredential
+from microos._telemetry.log_record import record
 from microos.errors import RemoteProtocolError
 
 IDLE_BEFORE_PROBE = 10.0
@@ -524,13 +525,19 @@ class ConnectionWatchdog:
         self._switched_at = self._clock.now()
         self.connection.switch(new.stream, peer_received)
         self._links.counters["links.replaced"] += 1
-        self._links.on_diagnostic(
-            ConnectionReplaced(self.connection.node_id, self.connection.address)
-        )
+        peer = {"node": self.connection.node_id, "address": self.connection.address}
+        self._links.on_diagnostic(record("info", "links.connection_replaced", peer))
 
     def _abort_stalled(self) -> None:
         self.connection.abort()
         self._links.counters["links.stalled"] += 1
-        self._links.on_diagnostic(
-            ConnectionStalled(self.connection.node_id, self.connection.address)
-        )
+        fields = {
+            "node": self.connection.node_id,
+            "address": self.connection.address,
+            "advice": (
+                "handshakes with this node succeed but data doesn't get through, which usually "
+                "means that the network drops large packets; lower the interface's MTU, clamp the "
+                "TCP MSS, or allow ICMP 'fragmentation needed' and 'packet too big' messages"
+            ),
+        }
+        self._links.on_diagnostic(record("warning", "links.connection_stalled", fields))

@@ -55,7 +55,7 @@ from microos.sync._ages import LeaseAges
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
 from microos.sync._machine import LockMachine
-from microos.task._cron import schedule_tasks
+from microos.task._cron_ticker import schedule_tasks
 from microos.task._delayed_events import DelayedEvents
 from microos.task._inspector import TaskInspector
 from microos.task._scheduler import TaskScheduler
@@ -179,7 +179,7 @@ def build_features(
     tasks = Tasks(kernel, task_store)
     task_inspector = TaskInspector(task_store, locks, discovery)
     if not settings.client:
-        TaskScheduler(task_store, event_parts).start()
+        TaskScheduler(task_store, event_parts).register()
     for declared, subscriber in host.event_subscribers():
         event_parts.add_consumer(declared, subscriber)
     for declared, subscriber in host.task_functions():
@@ -227,11 +227,11 @@ def build_features(
     )
     monitor = Monitor(kernel, discovery, inventory, health_reports, HealthEngine(sources))
     if not kernel.local.never_holds_log:
-        InventoryRecorder(kernel, discovery, inventory).start()
+        InventoryRecorder(kernel, discovery, inventory).register()
     if settings.event.platform and settings.client:
-        ClientEventSender(kernel).start()
+        ClientEventSender(kernel).register()
     elif settings.event.platform:
-        PlatformEvents(kernel, event_parts.writer, kernel.name).start()
+        PlatformEvents(kernel, event_parts.writer, kernel.name).register()
 
     return Features(
         auth=auth,

@@ -657,8 +657,7 @@ class Authorizer:
         """Why the last attempt to obtain the account's token failed, if it did."""
         self.guards_data = False
         """Whether any rule covers a data operation. Features check this first as a fast path."""
-        self.on_change: list[Callable[[], None]] = []
-        """Callbacks to run whenever the rules or the mode change."""
+        self._on_change: list[Callable[[], None]] = []
         self.streams: dict[Callable[[], None], str] = {}
         """The token of each running streaming call, keyed by the function that aborts the call."""
         self.admitted: dict[tuple[str, str, str, str], Identity] = {}
@@ -670,6 +669,10 @@ class Authorizer:
         """Reauthorize the running streaming calls. Any thread may add and remove entries."""
         self.own_tasks: set[str] = set()
         """The names of the tasks that this process runs, whose events it may always read."""
+
+    def on_change(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the rules or the mode change."""
+        self._on_change.append(callback)
 
     def register_authority(self, authority: TokenAuthority) -> None:
         """Let `authority` verify tokens and load the policy. Call this before the node starts."""
@@ -685,7 +688,7 @@ class Authorizer:
         self.mode = mode
         self.guards_data = mode != "off" and any("/" in rule.resource for rule in rules)
         self.admitted = {}  # Not cleared, because another thread may be about to add an entry.
-        for callback in (*self.on_change, *tuple(self.stream_checks)):
+        for callback in (*self._on_change, *tuple(self.stream_checks)):
             callback()
 
     def actor(self) -> str:

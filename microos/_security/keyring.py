@@ -138,9 +138,12 @@ class Keyring:
         self._ciphers: dict[tuple[int, BootId], Any] = {}
         self.version = 0
         """Incremented by `replace`, to invalidate objects derived from the keys."""
-        self.on_change: list[Callable[[], None]] = []
-        """Callbacks that run after each `replace`."""
+        self._on_change: list[Callable[[], None]] = []
         self.replace(keys, exposed)
+
+    def on_change(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the secrets change."""
+        self._on_change.append(callback)
 
     def __repr__(self) -> str:
         return (
@@ -165,7 +168,7 @@ class Keyring:
         self._exposed = frozenset(map(key_id, keys[len(keys) - exposed :]))
         self._ciphers.clear()
         self.version += 1
-        for callback in self.on_change:
+        for callback in self._on_change:
             callback()
 
     def encrypt(self, sender: BootId, counter: int, head: bytes, payload: bytes) -> bytes:

@@ -384,45 +384,6 @@ async def _start_exporters(
     return exporters
 
 
-def _shares_event_loop(node: Node) -> bool:
-    """Return whether the application runs in the node's own event loop, as it does with trio."""
-    return front_ends_of(node).node_for_application is node
-
-
-def _watch_for_blocked_loop(node: Node) -> None:
-    """Report any `async def` handler that blocks the node's own event loop."""
-    features = features_of(node)
-    handlers = features.host.async_handler_names()
-    if handlers and _shares_event_loop(node):
-        detector = BlockedLoopDetector(handlers, features.kernel.runtime.observe)
-        features.kernel.tasks.spawn(detector.run)
-
-
-@contextmanager
-def _as_open_node(node: Node) -> Iterator[None]:
-    """Connect a node to what the whole process shares: `current_node`, metrics, spans and logs."""
-    features = features_of(node)
-    recorder = features.kernel.telemetry.recorder
-    for_application = front_ends_of(node).node_for_application
-    metrics = partial(_metrics_of, node)
-    process = forks.process
-
-    current.register_node(for_application)
-    process_registry.node_sources.append(metrics)
-    recorders.append(recorder)
-    features.kernel.tasks.spawn(features.log_levels.run)
-    try:
-        with features.metric_reporter.reporting_process():
-            yield
-    finally:
-        if process != forks.process and _shares_event_loop(node):
-            # This is a forked child, which must not stop its parent's node.
-            forks.exit_child(sys.exception())
-        process_registry.node_sources.remove(metrics)
-        recorders.remove(recorder)
-        current.unregister_node(for_application)
-
-
 def _is_worker_with_fixed_ports(settings: Settings) -> bool:
     if not port_ranges(settings)[0].first:
         return False  # Most clients never need to import the module below.
@@ -497,67 +458,6 @@ async def _run_member(
         kernel = features_of(member).kernel
         clock.run_timers_with(kernel.tasks.spawn)
         await body(kernel)
-
-
-def _metrics_of(node: Node) -> Sequence[MetricFamily]:
-    """Collect a node's metrics from any thread, or return nothing if the node is stopping."""
-    if trio.lowlevel.in_trio_run():
-        return node.metrics.collect()
-    try:
-        return front_ends_of(node).node_for_threads.metrics.collect()  # type: ignore[no-any-return]
-    except UnavailableError:
-        return ()
-
-
-async def _wait_for_cluster(
-    features: Features, request: _OpenRequest, *, is_extra_worker: bool
-) -> None:
-    """Wait briefly for the node to join its cluster, so that it is usable immediately."""
-    if request.settings.client:
-        await _connect(features, request.settings, must_connect=request.must_connect)
-    elif is_extra_worker:
-        timeout = CONNECT_TIMEOUT if request.settings.seeds else SIBLING_TIMEOUT
-        with suppress(NoQuorumError):  # The node logs what it is waiting for.
-            await features.kernel.readiness.wait_ready(timeout)
-    else:
-        await _join(features.kernel)
-
-
-async def _connect(features: Features, settings: Settings, *, must_connect: bool) -> None:
-    """Wait for a client to find the cluster.
-
-    Raises:
-        NoMemberError: If `must_connect` is set and no member responded in time.
-    """
-    try:
-        await features.kernel.readiness.wait_ready(CONNECT_TIMEOUT)
-        await features.auth_driver.own_token.wait_tried(POLICY_LOAD_TIMEOUT)
-    except NoQuorumError as error:
-        if must_connect:
-            start = (
-                "start a local node with `microos-node`, or "
-                if settings.seeds == (DEFAULT_NODE,)
-                else ""
-            )
-            raise NoMemberError(
-                f"the client could not find a cluster: {features.kernel.readiness.reason()}; "
-                f"{start}specify seed addresses with seeds=[...] or the MICROOS_SEEDS environment "
-                "variable",
-                reason="none_usable",
-            ) from error
-
-
-async def _join(kernel: Kernel) -> None:
-    """Wait for a member to join its cluster.
-
-    If no seed responds, return early, because this node may be the first one to start.
-    """
-    clock = kernel.runtime.clock
-    deadline = clock.now() + CONNECT_TIMEOUT
-    while not (
-        kernel.readiness.is_ready or kernel.readiness.seeds_exhausted or clock.now() > deadline
-    ):
-        await clock.sleep_until(clock.now() + JOIN_POLL_INTERVAL)
 
 
 @asynccontextmanager
@@ -682,3 +582,103 @@ def _unwrap_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """
     _, others = group.split(trio.Cancelled)
     return unwrap_group(others or group)
+
+
+async def _wait_for_cluster(
+    features: Features, request: _OpenRequest, *, is_extra_worker: bool
+) -> None:
+    """Wait briefly for the node to join its cluster, so that it is usable immediately."""
+    if request.settings.client:
+        await _connect(features, request.settings, must_connect=request.must_connect)
+    elif is_extra_worker:
+        timeout = CONNECT_TIMEOUT if request.settings.seeds else SIBLING_TIMEOUT
+        with suppress(NoQuorumError):  # The node logs what it is waiting for.
+            await features.kernel.readiness.wait_ready(timeout)
+    else:
+        await _join(features.kernel)
+
+
+async def _connect(features: Features, settings: Settings, *, must_connect: bool) -> None:
+    """Wait for a client to find the cluster.
+
+    Raises:
+        NoMemberError: If `must_connect` is set and no member responded in time.
+    """
+    try:
+        await features.kernel.readiness.wait_ready(CONNECT_TIMEOUT)
+        await features.auth_driver.own_token.wait_tried(POLICY_LOAD_TIMEOUT)
+    except NoQuorumError as error:
+        if must_connect:
+            start = (
+                "start a local node with `microos-node`, or "
+                if settings.seeds == (DEFAULT_NODE,)
+                else ""
+            )
+            raise NoMemberError(
+                f"the client could not find a cluster: {features.kernel.readiness.reason()}; "
+                f"{start}specify seed addresses with seeds=[...] or the MICROOS_SEEDS environment "
+                "variable",
+                reason="none_usable",
+            ) from error
+
+
+async def _join(kernel: Kernel) -> None:
+    """Wait for a member to join its cluster.
+
+    If no seed responds, return early, because this node may be the first one to start.
+    """
+    clock = kernel.runtime.clock
+    deadline = clock.now() + CONNECT_TIMEOUT
+    while not (
+        kernel.readiness.is_ready or kernel.readiness.seeds_exhausted or clock.now() > deadline
+    ):
+        await clock.sleep_until(clock.now() + JOIN_POLL_INTERVAL)
+
+
+def _shares_event_loop(node: Node) -> bool:
+    """Return whether the application runs in the node's own event loop, as it does with trio."""
+    return front_ends_of(node).node_for_application is node
+
+
+def _watch_for_blocked_loop(node: Node) -> None:
+    """Report any `async def` handler that blocks the node's own event loop."""
+    features = features_of(node)
+    handlers = features.host.async_handler_names()
+    if handlers and _shares_event_loop(node):
+        detector = BlockedLoopDetector(handlers, features.kernel.runtime.observe)
+        features.kernel.tasks.spawn(detector.run)
+
+
+@contextmanager
+def _as_open_node(node: Node) -> Iterator[None]:
+    """Connect a node to what the whole process shares: `current_node`, metrics, spans and logs."""
+    features = features_of(node)
+    recorder = features.kernel.telemetry.recorder
+    for_application = front_ends_of(node).node_for_application
+    metrics = partial(_metrics_of, node)
+    process = forks.process
+
+    current.register_node(for_application)
+    process_registry.node_sources.append(metrics)
+    recorders.append(recorder)
+    features.kernel.tasks.spawn(features.log_levels.run)
+    try:
+        with features.metric_reporter.reporting_process():
+            yield
+    finally:
+        if process != forks.process and _shares_event_loop(node):
+            # This is a forked child, which must not stop its parent's node.
+            forks.exit_child(sys.exception())
+        process_registry.node_sources.remove(metrics)
+        recorders.remove(recorder)
+        current.unregister_node(for_application)
+
+
+def _metrics_of(node: Node) -> Sequence[MetricFamily]:
+    """Collect a node's metrics from any thread, or return nothing if the node is stopping."""
+    if trio.lowlevel.in_trio_run():
+        return node.metrics.collect()
+    try:
+        return front_ends_of(node).node_for_threads.metrics.collect()  # type: ignore[no-any-return]
+    except UnavailableError:
+        return ()

@@ -688,6 +688,12 @@ Spans that aren't associated with a particular node are recorded by the first re
 _without_node = SpanRecorder(time.monotonic, time.time, SystemRandom(), TraceSettings())
 
 
+def set_external_tracer(tracer: ExternalTracer) -> None:
+    """Share the current span with another tracing library, throughout the process."""
+    global external_tracer
+    external_tracer = tracer
+
+
 def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any) -> OpenSpan:
     """Return a span that measures the duration of a `with` block.
 

@@ -88,7 +88,7 @@ class AuthDriver(Handle):
         kernel.access.register_authority(self._authority)
         kernel.machines.register(self.log.machine, self._on_event)
         if kernel.keyring is not None:
-            kernel.keyring.on_change.append(self._on_secrets_changed)
+            kernel.keyring.on_change(self._on_secrets_changed)
         kernel.tasks.on_start(self._run)
         self._has_changed = trio.Event()
         if kernel.local.is_untrusted:

@@ -37,7 +37,7 @@ REPLACEMENT_WAIT = 2.0
 
 
 class ServiceToken:
-    """Obtains and renews the service account's token, which is stored in `Access.own`."""
+    """Obtains and renews the service account's token, which is stored in `Authorizer.own`."""
 
     def __init__(
         self,

@@ -60,7 +60,7 @@ class ConfigResolver:
         self._watches = WatchRegistry()
         self._in_view: dict[StoredDocument, None] = {}
         """On an untrusted client, the documents in the previous view."""
-        self._access.on_change.append(self._watches.check)
+        self._access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
         self._below: list[LocalSource] = []
         """The layers that the cluster's documents override, in ascending order of precedence."""

@@ -330,8 +330,7 @@ class SubscriptionDirectory:
         kernel.members.on_change(self._on_members_changed)
         kernel.calls.serve_inline(ENDPOINT, self._receive)
         if not kernel.local.is_untrusted:
-            kernel.calls.untrusted_handlers[ENDPOINT] = self._receive_from_client
-            kernel.calls.handlers.undrained[ENDPOINT] = None
+            kernel.calls.serve_untrusted(ENDPOINT, self._receive_from_client, while_draining=True)
 
     def _start(self) -> None:
         if not self._is_started:

@@ -8,7 +8,7 @@ from functools import partial
 from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.ask_member.asker import MemberAsker, is_denial
+from microos._cluster.consensus.ask_member.failover import MemberAsker, is_denial
 from microos._cluster.kernel import Kernel
 from microos.errors import UnavailableError
 from microos.event._chunk import EventFilter

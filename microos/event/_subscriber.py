@@ -137,7 +137,7 @@ class ConsumerGroups:
         self.publish_dead_letter = publish_dead_letter
         self.machine = machine
         kernel.machines.register(self.machine, self._on_event)
-        kernel.machines.audit_trails.append(lambda: self.machine.audit)
+        kernel.machines.add_audit_trail(lambda: self.machine.audit)
         self.consumers: list[GroupConsumer] = []
         self._expired = Counter(
             "microos_events_expired",
@@ -253,7 +253,7 @@ class ConsumerGroups:
         if not self.consumers:
             self.kernel.tasks.on_start(self._watch)
         self.consumers.append(consumer)
-        self.kernel.access.on_change.append(consumer.notify)
+        self.kernel.access.on_change(consumer.notify)
         self.kernel.tasks.on_serving(consumer.run)
         self.kernel.shutdown.leases.stopping.on_reached(consumer.stop)
 

@@ -233,7 +233,7 @@ class MessageBus:
             kernel.gateway.serve(RELAY_ENDPOINT, self._relay)
         kernel.members.on_change(self._update_declared)
         kernel.shutdown.on_leave(self._finish_sending)
-        self.access.on_change.append(self._check_readers)
+        self.access.on_change(self._check_readers)
 
     # Publishing.
 

@@ -21,7 +21,7 @@ from microos._base.platform import resident_memory
 from microos._base.version import microos_version
 from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.ask_member.asker import ask_member, is_denial
+from microos._cluster.consensus.ask_member.failover import ask_member, is_denial
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle
 from microos._telemetry.durations import FAILED, REJECTED

@@ -27,7 +27,7 @@ from microos._cluster.calls.broadcast import (
     relayed_timeout,
 )
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.ask_member.asker import ask_member, is_denial
+from microos._cluster.consensus.ask_member.failover import ask_member, is_denial
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
 from microos._telemetry.metric_registry import registry

@@ -55,7 +55,7 @@ class InventoryRecorder:
         self._force_removed: set[str] = set()
         """The IDs of the force-removed nodes, until the inventory reflects their removal."""
 
-    def start(self) -> None:
+    def register(self) -> None:
         """Follow the cluster's changes once the node runs."""
         kernel = self._kernel
         self._inventory.on_change(self._notify)

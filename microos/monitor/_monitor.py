@@ -15,7 +15,7 @@ from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, encode
 from microos._cluster.calls.broadcast import RELAY_MARGIN
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.ask_member.asker import ask_member
+from microos._cluster.consensus.ask_member.failover import ask_member
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, health_of
 from microos._execution.handle import Handle, any_thread

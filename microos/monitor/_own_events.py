@@ -18,7 +18,7 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._cluster.consensus.ask_member.asker import ask_member
+from microos._cluster.consensus.ask_member.failover import ask_member
 from microos._cluster.diagnostics import NodeReady
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import Health
@@ -126,7 +126,7 @@ class ClientEventSender:
         """Set once the client has turned out not to be a short-lived script."""
         self._observer = OwnEventObserver(kernel, self._add)
 
-    def start(self) -> None:
+    def register(self) -> None:
         """Send events from when the node starts until it stops."""
         kernel = self._kernel
         kernel.tasks.on_start(self._run)

@@ -103,12 +103,12 @@ class PlatformEvents:
         """When each untrusted machine will have its full burst again."""
         self._ready = OwnEventObserver(kernel, self._add_own).ready
 
-    def start(self) -> None:
+    def register(self) -> None:
         """Follow the cluster's changes once the node runs, and accept the clients' events."""
         kernel = self._kernel
         kernel.members.on_change(self._members_changed)
         kernel.calls.serve(REPORT, self._publish_for_client)
-        kernel.calls.untrusted_handlers[REPORT] = self._publish_for_client
+        kernel.calls.serve_untrusted(REPORT, self._publish_for_client)
         kernel.telemetry.subscribe(BecameLeader, self._became_leader)
         kernel.telemetry.subscribe(DocumentChanged, self._config_changed)
         kernel.telemetry.subscribe(RingEpochProposed, self._ring_changed)

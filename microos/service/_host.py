@@ -30,7 +30,7 @@ from microos.service._lifespans import Lifespans
 from microos.service._service import Service, service_records
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
 from microos.sync._leader_task import LeaderTasks
-from microos.task._cron_schedule import CronSchedule
+from microos.task._cron import CronSchedule
 
 
 class ServiceHost:
@@ -271,7 +271,7 @@ def _open_loop_path(kernel: Kernel, front_ends: FrontEnds) -> HandlerRunner | No
     from microos._execution.asyncio_scheduler import AsyncioScheduler
 
     scheduler = AsyncioScheduler(loop, front_ends.portal, kernel.runtime.clock)
-    kernel.paths.open_in_loop(scheduler).calls.handlers.workers = scheduler
+    kernel.paths.open_in_loop(scheduler).calls.handlers.run_in(scheduler)
     return HandlerRunner(SameLoopAdapter(), node, scheduler.handler_failure)
 
 

@@ -52,7 +52,7 @@ from microos.event._topic import (
 from microos.monitor._checks import HealthCheck
 from microos.service._current import Resource
 from microos.sync._leader_task import LeaderTask
-from microos.task._cron_schedule import CronSchedule
+from microos.task._cron import CronSchedule
 
 V = TypeVar("V")
 """The value that a lifespan hook yields."""

@@ -190,7 +190,7 @@ class Sync(Handle):
         self._machine = machine
         self._ages = ages
         kernel.machines.register(self._machine, self._on_event)
-        kernel.machines.audit_trails.append(lambda: self._machine.audit)
+        kernel.machines.add_audit_trail(lambda: self._machine.audit)
         self._settings = settings
         self._durations = SpanDurations(
             kernel.telemetry.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
@@ -201,7 +201,7 @@ class Sync(Handle):
         """The open `watch_leader` iterators, by election name."""
         self._leaders = self._machine.leaders() if kernel.local.is_untrusted else {}
         """On an untrusted client, the leaders in the previous view."""
-        kernel.access.on_change.append(self._watches.check)
+        kernel.access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
 
     @any_thread

@@ -1,161 +1,154 @@
-"""Enqueues the ticks of a cron schedule, on the one instance of its service that is elected.
+"""The schedules that `Service.cron` declares, and their ticks.
 
-    read the schedule and the leader's clock ─▶ `AdvanceSchedule` ─▶ sleep until the next tick ─┐
-                    ▲                                                                           │
-                    └───────────────────────────────────────────────────────────────────────────┘
+cronsim parses an expression and finds the local times that match it. This module converts those to
+instants, following Debian's cron(8) when daylight saving time begins or ends:
 
-The election only decides whose declaration is in force while a deployment changes it. The cursor
-(`_schedules.py`) is what prevents duplicates. Daemons therefore need neither the application's code
-nor a time zone database, and a schedule ends when no running instance declares it any longer.
+| Expression                        | Skipped local time          | Repeated local time |
+|-----------------------------------|-----------------------------|---------------------|
+| fixed time, as in `30 2 * * *`    | when the clocks have jumped | the first time only |
+| minute or hour starts with `*`    | no tick                     | both times          |
 
-The stored declaration remains in force until it is replaced, so a new version first settles the
-ticks that its predecessor left behind, and its own expression never applies retroactively.
+cronsim can do this itself, but it exempts expressions with seconds, and near a transition at
+midnight or of half an hour its results depend on where the search starts. Nodes that take over a
+schedule at different times must agree on its ticks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import islice
-
-import msgspec
+import math
+from bisect import bisect_right
+from collections.abc import Iterator
+from functools import partial
+from typing import Literal
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._endpoints.endpoint import Endpoint
-from microos._telemetry.log_record import log_event
-from microos._telemetry.span_recorder import INTERNAL
-from microos._values.times import to_datetime
-from microos.errors import LimitError, UnavailableError, UncertainError
-from microos.sync._leader_task import BoundLeaderTask, LeaderTask
-from microos.sync._lock import Lease
-from microos.task._cron_schedule import CronExpression, CronSchedule
-from microos.task._inspector import TaskInspector
-from microos.task._machine import TaskMachine, Verdict
-from microos.task._record import TIME_MAX
-from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
+from microos._base.arguments import require_seconds, require_str
+from microos._base.extras import missing_extra
+from microos._values.times import LocalTime, add_seconds, to_datetime
 
-TIMEOUT = 5.0
-RETRY_BACKOFF = Backoff(0.1, 5.0)
+Y2K = 946_684_800
+"""The Unix time from which validation searches for an expression's first match."""
 
-SILENT_FAILURES = 3
-"""The number of consecutive failures that an ordinary Raft election may cause."""
+CATCH_UP_MIN = 10.0
+"""Even an ordinary failover can delay a tick by this many seconds."""
 
-TIMER_MAX = 60.0
-"""The longest sleep in seconds, because the timer misses clock steps and a laptop's sleep."""
-
-CLOCK_CORRECTION = 3 * 3600.0
-"""Like cron(8), a schedule treats a clock that goes back by more seconds than this as corrected.
-
-Otherwise, a clock that was once a year ahead would silence the schedule for a year.
-"""
+NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+"""The abbreviations from crontab(5), which cronsim doesn't know."""
 
 
-def schedule_tasks(
-    inspector: TaskInspector, declared: Iterable[tuple[Endpoint, CronSchedule]]
-) -> list[BoundLeaderTask]:
-    """Return a leader task for each schedule, so that one node at a time runs it."""
-    tasks: list[BoundLeaderTask] = []
-    for endpoint, each in declared:
-        catch_up = min(each.catch_up, TIME_MAX - 1)
-        spec = ScheduleSpec(each.expression, each.timezone, each.overlap, catch_up)
-        run = _Ticker(inspector, endpoint, spec).run
-        tasks.append((LeaderTask(endpoint.name.rpartition(".")[0], endpoint.function, run), run))
-    return tasks
+class CronSchedule:
+    """The validated options of `Service.cron`."""
 
-
-class _Ticker:
-    """Runs one schedule while this node leads its election."""
-
-    def __init__(self, inspector: TaskInspector, endpoint: Endpoint, spec: ScheduleSpec) -> None:
-        self._kernel = kernel = inspector.kernel
-        self._clock = kernel.runtime.clock
-        self._inspector = inspector
-        self._endpoint = endpoint
-        self._name = endpoint.name
-        self._spec = spec
-        self._expression = CronExpression(spec.expression, spec.timezone)
-
-    async def run(self, lease: Lease) -> None:
-        failures = 0
-        while True:
-            try:
-                with self._kernel.telemetry.recorder.span(INTERNAL, "task.cron"):
-                    reading = await self._inspector.read_schedule(self._name, TIMEOUT)
-                read_at, stored, now = self._clock.now(), reading.schedule, reading.now
-                # If the lease outlived the read, the command can't overwrite a successor's.
-                lease.check()
-                if stored and stored.cursor > now + CLOCK_CORRECTION:
-                    await self._advance(stored, now)
-                elif not stored or stored.spec != self._spec or stored.next_tick <= now:
-                    await self._advance(stored, max(now, stored.cursor if stored else 0.0))
-                else:
-                    await self._sleep_until(read_at + max(stored.next_tick - now, 0.001))
-                failures = 0
-            except (UnavailableError, UncertainError, LimitError) as error:
-                if failures == SILENT_FAILURES:
-                    log_event(
-                        self._kernel.runtime.observe,
-                        "warning",
-                        "task.cron_stalled",
-                        task=self._name,
-                        reason=str(error),
-                    )
-                await self._sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
-                failures += 1
-
-    async def _sleep_until(self, at: float) -> None:
-        """Sleep until either the monotonic clock or the wall clock says that it is time."""
-        clock = self._clock
-        wall = clock.wall() + at - clock.now()
-        await clock.sleep_until(min(at, clock.now() + TIMER_MAX))
-        while clock.now() < at and clock.wall() < wall:
-            await clock.sleep_until(min(at, clock.now() + TIMER_MAX))
-
-    async def _advance(self, stored: ScheduleRecord | None, now: float) -> None:
-        tick, missed = self._settle(stored, now) if stored else (None, 0)
-        next_tick = min(self._expression.next_tick(now), TIME_MAX - 1)
-        command = AdvanceSchedule(
-            self._name, stored.cursor if stored else None, self._spec, now, next_tick, missed
-        )
-        verdict = await (self._commit(command) if tick is None else self._enqueue(command, tick))
-        if verdict == "full":
-            raise LimitError(
-                f"cannot run the schedule of {self._name}: `task.quota` is exhausted, the "
-                f"service already has {limits.SERVICE_SCHEDULES_MAX} schedules, or the cluster "
-                f"has {limits.SCHEDULES_MAX}"
+    def __init__(
+        self,
+        service: str,
+        expression: str,
+        timezone: str,
+        overlap: Literal["skip", "allow"],
+        catch_up: float,
+    ) -> None:
+        if not isinstance(expression, str):
+            raise TypeError(
+                f'{service}: @service.cron requires a cron expression, such as "0 3 * * *"'
             )
-        if missed and verdict != "ignored":
-            self._warn(missed, "no instance of the service could enqueue them in time")
-        if verdict == "overlapped":
-            self._warn(1, "the previous run hasn't finished")
-
-    def _settle(self, stored: ScheduleRecord, now: float) -> tuple[float | None, int]:
-        """Return the tick to run, if any, and the number of ticks that won't be run."""
+        require_str("timezone", timezone)
+        require_seconds("catch_up", catch_up)
+        if overlap not in ("skip", "allow"):
+            raise ValueError(f'{service}: overlap must be "skip" or "allow", got {overlap!r}')
+        if not catch_up >= CATCH_UP_MIN:
+            raise ValueError(
+                f"{service}: catch_up must be at least {CATCH_UP_MIN:g} seconds, got {catch_up}"
+            )
+        if len(expression) > limits.CRON_EXPRESSION_LENGTH:
+            raise ValueError(
+                f"{service}: a cron expression may have {limits.CRON_EXPRESSION_LENGTH} "
+                "characters; use ranges and steps to shorten it"
+            )
+        expression = NICKNAMES.get(expression, expression)
         try:
-            expression = CronExpression(stored.spec.expression, stored.spec.timezone)
-        except ValueError:  # The previous instance had another time zone database.
-            expression = self._expression
-        count = len([*islice(expression.ticks(stored.cursor, now), limits.CRON_MISSED_MAX)])
-        tick = expression.last_tick(max(stored.cursor, now - self._spec.catch_up), now)
-        return tick, count - (tick is not None)
+            CronExpression(expression, timezone)
+        except ValueError as error:
+            raise ValueError(f"{service}: {error}") from None
+        self.expression, self.timezone = expression, timezone
+        self.overlap: Literal["skip", "allow"] = overlap
+        self.catch_up = float(catch_up)
 
-    async def _enqueue(self, command: AdvanceSchedule, tick: float) -> Verdict:
-        time = to_datetime(tick)
-        id = f"{self._name}@{time:%Y-%m-%dT%H:%M:%SZ}"
-        arguments = self._endpoint.encode((time,) if self._endpoint.parameters else ())
-        with self._kernel.telemetry.recorder.span("publish", self._name, {"task": id}) as span:
-            run = ScheduledRun(id, arguments, span.encode_event_context())
-            return await self._commit(msgspec.structs.replace(command, run=run))
 
-    async def _commit(self, command: AdvanceSchedule) -> Verdict:
-        return (await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)).verdicts[0]
+class CronExpression:
+    """The ticks of a cron expression, as Unix times.
 
-    def _warn(self, count: int, reason: str) -> None:
-        log_event(
-            self._kernel.runtime.observe,
-            "warning",
-            "task.cron_ticks_skipped",
-            task=self._name,
-            count=count,
-            reason=reason,
-        )
+    Raises:
+        ImportError: If the `cron` extra is not installed.
+        ValueError: If the expression is invalid or never matches, or the time zone is unknown.
+    """
+
+    def __init__(self, expression: str, timezone: str) -> None:
+        try:
+            from cronsim import CronSim, CronSimError
+        except ImportError as error:
+            raise ImportError(missing_extra("@service.cron", "cron")) from error
+        from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+        try:
+            self._zone = ZoneInfo(timezone)
+        except (ZoneInfoNotFoundError, ValueError, OSError):
+            raise ValueError(
+                f"unknown time zone {timezone!r}; expected an IANA name such as 'Europe/Berlin'"
+            ) from None
+        try:
+            next(CronSim(expression, self._local_time(Y2K)))
+        except (CronSimError, StopIteration) as error:
+            raise ValueError(
+                f"invalid cron expression {expression!r}: {str(error).lower() or 'no date matches'}"
+                "; expected 'MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK', such as '0 3 * * *'"
+            ) from None
+        self._matches_after = partial(CronSim, expression)
+        minute, hour = expression.split()[-5:-3]
+        self._is_fixed_time = not (minute.startswith("*") or hour.startswith("*"))
+
+    def next_tick(self, after: float) -> float:
+        """Return the first tick that is later than `after`."""
+        after = math.floor(after)
+        local = self._local_time(after)
+        tick = self._search(after, local, fold=0)
+        if self._is_fixed_time:
+            return tick
+        # If the clocks are about to go back, earlier local times will occur again.
+        repeated = self._instant(local, fold=1) - after
+        return min(tick, self._search(after, add_seconds(local, -repeated), fold=1))
+
+    def ticks(self, after: float, until: float) -> Iterator[float]:
+        """Yield the ticks that are later than `after`, up to and including `until`."""
+        while (after := self.next_tick(after)) <= until:
+            yield after
+
+    def last_tick(self, after: float, until: float) -> float | None:
+        """Return the last of `ticks(after, until)` without enumerating a long interval."""
+        seconds = range(math.floor(after), math.floor(until) + 1)
+        # The last tick is the first second after which there is no tick in the interval.
+        index = bisect_right(seconds, until, key=self.next_tick)
+        return float(seconds[index]) if index else None
+
+    def _search(self, after: float, start: LocalTime, fold: int) -> float:
+        for local in self._matches_after(start):
+            while self._is_fixed_time and self._is_skipped(local):
+                local = add_seconds(local.replace(second=0), 60)
+            if not self._is_skipped(local) and (tick := self._instant(local, fold)) > after:
+                return tick
+        return math.inf
+
+    def _is_skipped(self, local: LocalTime) -> bool:
+        return self._local_time(self._instant(local, fold=0)) != local
+
+    def _instant(self, local: LocalTime, fold: int) -> float:
+        return local.replace(tzinfo=self._zone, fold=fold).timestamp()
+
+    def _local_time(self, instant: float) -> LocalTime:
+        return to_datetime(instant, self._zone).replace(tzinfo=None, fold=0)

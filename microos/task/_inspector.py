@@ -1,4 +1,4 @@
-"""Reads tasks and schedules for admin operations, health rules, cluster metrics and `_cron.py`.
+"""Reads tasks and schedules for admin operations, health rules, cluster metrics and cron ticks.
 
 Only members hold the task state machine, so each read is a `MemberQuery`. Results leave out the
 tasks that the caller may not read.

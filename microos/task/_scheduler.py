@@ -84,7 +84,7 @@ class TaskScheduler:
         """The functions with due tasks but no workers, whose service may merely be starting."""
         self._warned_at: dict[object, float] = {}
 
-    def start(self) -> None:
+    def register(self) -> None:
         """Register with the kernel, which runs the scheduler once it has started."""
         kernel = self._kernel
         kernel.telemetry.subscribe(BecameLeader, self._on_elected)

@@ -2,8 +2,8 @@
 
 A schedule has a *cursor*: the time up to which its ticks have been settled. One command moves
 the cursor and enqueues the run, provided that nobody else has moved the cursor first, so no tick is
-enqueued twice. The command's sender (`_cron.py`) evaluates the expression, because replicas may
-have different time zone databases, or none.
+enqueued twice. The command's sender (`_cron_ticker.py`) evaluates the expression, because replicas
+may have different time zone databases, or none.
 """
 
 from typing import Annotated, Literal

@@ -71,7 +71,7 @@ def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
             "opentelemetry.trace.set_tracer_provider first, or pass a provider"
         )
     chosen.add_span_processor(_OtelSpanProcessor())
-    recorder.external_tracer = _OtelTracer()
+    recorder.set_external_tracer(_OtelTracer())
 
 
 class _OtelTracer:

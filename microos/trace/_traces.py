@@ -32,7 +32,7 @@ from microos._cluster.calls.broadcast import (
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
-from microos._cluster.consensus.ask_member.asker import ask_member
+from microos._cluster.consensus.ask_member.failover import ask_member
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._execution.handle import Handle

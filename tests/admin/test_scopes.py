@@ -72,7 +72,7 @@ def test_the_state_of_a_node_needs_no_token_even_without_a_quorum() -> None:
     access = Authorizer("shop", lambda rejected: None)
     access.replace([], "enforce")
     access.is_known = False
-    access.authority.load_policy = learn
+    access.authority.load_policy = learn  # type: ignore[method-assign]
 
     authorize(access, "status")
     authorize(access, "members")
@@ -88,7 +88,7 @@ def test_documents_of_other_commands_need_more_than_the_scope_of_config() -> Non
 
     access = Authorizer("shop", lambda rejected: None)
     access.replace([], "enforce")
-    access.authority.verify = verify
+    access.authority.verify = verify  # type: ignore[method-assign]
 
     authorize(access, "config.rollback", "token", namespace="default")
     with pytest.raises(UnauthorizedError):

@@ -133,7 +133,7 @@ async def test_calls_of_a_command_carry_the_token_of_its_account_and_never_that_
         sent.append(access.token_for("orders"))
         return 0
 
-    access.authority.verify = verify
+    access.authority.verify = verify  # type: ignore[method-assign]
     monkeypatch.setattr(setup.node, "publish", publish)
     async with setup.clients() as [client]:
         for token in ("t", ""):
@@ -152,7 +152,7 @@ async def test_a_command_waits_until_the_node_knows_the_rules(
     async def learn(timeout: float) -> None:
         access.replace([], "enforce")
 
-    access.authority.load_policy = learn
+    access.authority.load_policy = learn  # type: ignore[method-assign]
     async with setup.clients() as [client]:
         access.is_known = False
         assert (await client.ask("config.get", path="a")).reason == "unauthenticated"

@@ -24,7 +24,11 @@ from microos._base.types import (
 )
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.streams import PullRequest
-from microos._cluster.consensus.disk.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
+from microos._cluster.consensus.disk.snapshot_transfer import (
+    SnapshotAck,
+    SnapshotOffer,
+    SnapshotPiece,
+)
 from microos._cluster.consensus.member.group import MemberGroup
 from microos._cluster.consensus.sessions.driver import SUBMIT
 from microos._cluster.consensus.sessions.expiry import KeepAliveRequest, KeepAliveResponse

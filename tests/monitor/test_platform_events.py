@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 import microos
 from microos._base.codec import encode
-from microos._cluster.consensus.ask_member.asker import ask_member
+from microos._cluster.consensus.ask_member.failover import ask_member
 from microos.errors import MicroosError, UnavailableError
 from microos.monitor._own_events import BATCH_SIZE, QUEUE_MAX, REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service

@@ -11,9 +11,10 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.types import Address
-from microos._net.diagnostics import FOREIGN_INTERVAL, SOURCES_MAX, FilesExhausted
+from microos._net.diagnostics import FOREIGN_INTERVAL, SOURCES_MAX
 from microos._net.links import ACCEPT_BACKOFF
 from microos._net.network import ByteStream
+from tests.log_events import is_logged
 from tests.net.nodes import Simulation, until
 
 
@@ -91,5 +92,5 @@ async def test_descriptor_exhaustion_is_reported_once_and_is_temporary(
 
     assert trio.current_time() >= 3 * ACCEPT_BACKOFF
     assert node.count("crowded") == len(silent)
-    assert [type(diagnostic) for diagnostic in node.diagnostics].count(FilesExhausted) == 1
+    assert sum(is_logged(each, "links.files_exhausted") for each in node.diagnostics) == 1
     assert node.count("refused") == 5

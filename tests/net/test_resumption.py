@@ -10,10 +10,10 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.types import NodeId
-from microos._net.diagnostics import ConnectionStalled
 from microos._net.handshake import HandshakeConnection, ResumeRequest
 from microos._net.resumption import OFFSET_SIZE, PROBE_WAIT, ConnectionWatchdog, ReplayBuffer
 from microos._net.wire import Channel
+from tests.log_events import is_logged
 from tests.net.nodes import Node, Simulation, until
 
 
@@ -128,7 +128,7 @@ async def test_an_mtu_black_hole_is_reported_and_does_not_block_later_frames(
             await trio.sleep(0.5)
 
     for node in (a, b):
-        assert any(isinstance(each, ConnectionStalled) for each in node.diagnostics)
+        assert any(is_logged(each, "links.connection_stalled") for each in node.diagnostics)
     a.send(b, b"small")
     await until(lambda: b"small" in b.bodies)
 

@@ -645,7 +645,7 @@ CANARIES = (
     Canary(
         name="writes-snapshot-before-referenced-files",
         breaks="After a crash, a node has a snapshot, but not the events that it refers to.",
-        module="microos._cluster.consensus.disk.storage",
+        module="microos._cluster.consensus.disk.snapshots",
         text=(
             "        if self._save_files is not None:\n"
             "            await self._save_files()\n"

@@ -20,7 +20,11 @@ from microos._base.types import Address, Index, NodeId, Term
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.peer import DeferredResponder, InlineHandler
 from microos._cluster.calls.streams import PullRequest
-from microos._cluster.consensus.disk.snapshots import SnapshotAck, SnapshotOffer, SnapshotPiece
+from microos._cluster.consensus.disk.snapshot_transfer import (
+    SnapshotAck,
+    SnapshotOffer,
+    SnapshotPiece,
+)
 from microos._cluster.consensus.sessions.expiry import KeepAliveRequest, KeepAliveResponse
 from microos._cluster.membership.driver import GossipDriver
 from microos._net.wire import Channel

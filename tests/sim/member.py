@@ -12,7 +12,7 @@ from math import inf
 
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus.disk.snapshots import ReceivedSnapshot
+from microos._cluster.consensus.disk.snapshot_transfer import ReceivedSnapshot
 from microos._cluster.consensus.disk.storage import RaftStorage
 from microos._cluster.consensus.member.command_guard import CommandGuard
 from microos._cluster.consensus.member.driver import RaftDriver
@@ -150,7 +150,7 @@ class Member:
             self.machines,
             on_status=lambda status: self._sim.sometimes(f"storage.{status}"),
         )
-        storage.attach(self.nursery, self.soon)  # type: ignore[arg-type]
+        storage.snapshots.attach(self.nursery, self.soon)  # type: ignore[arg-type]
         consensus = self.consensus = HeapConsensus(
             runtime,
             settings,
@@ -319,7 +319,7 @@ class HeapConsensus(RaftDriver):
         return read.index
 
     def turn(self) -> None:
-        compaction = self.storage.compaction
+        compaction = self.storage.snapshots.compaction
         super().turn()
         if compaction is not None:
             self.member.compacted(compaction)

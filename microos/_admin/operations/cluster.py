@@ -17,6 +17,7 @@ from microos._cluster.statistics import NodeStatistics
 from microos._node.internals import features_of
 from microos._security.access import ADMIN_READ
 from microos.errors import NoQuorumError, RejectedError, ShutdownError
+from microos.gossip.members import MemberState, listed_members
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -78,7 +79,6 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
         microos members --json
     """
     from microos._cluster.membership.health import health_of
-    from microos.gossip.members import MemberState, listed_members
 
     known, now, wall = node.members(), caller.clock.now(), caller.clock.wall()
     heartbeats = node.discovery.heartbeats(limit=len(known))

@@ -11,6 +11,7 @@ import re
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Literal
+from urllib.parse import quote
 
 from msgspec import Struct, field
 
@@ -246,8 +247,6 @@ async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> Cl
 
 
 async def _latest_events(node: Node) -> list[EventNotice]:
-    from urllib.parse import quote
-
     if not features_of(node).kernel.access.has_scope("event.search", "microos:event:read"):
         return []
     notices = []

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from msgspec import Struct
 
@@ -55,8 +56,6 @@ async def targets(node: Node, service: ServiceName = "") -> list[TargetGroup]:
 
 def _group_of(instance: Instance) -> TargetGroup | None:
     """Return an instance's target, or None if its URL isn't a valid HTTP URL."""
-    from urllib.parse import urlsplit
-
     from microos.service._external import parse_address
 
     try:

@@ -20,7 +20,7 @@ from microos._base.codec import Decoder, encode, encode_in_order
 from microos._base.types import is_untrusted
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.calls.outgoing import command_flags
-from microos._cluster.consensus.ask_member.asker import ask_member
+from microos._cluster.consensus.ask_member.failover import ask_member
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor, on_behalf_of
 from microos.errors import MicroosError, UnavailableError

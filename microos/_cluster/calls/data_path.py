@@ -291,7 +291,7 @@ class DataPathFactory:
 async def run_simulated_path(path: DataPath, scheduler: TrioScheduler) -> None:
     """Run a path's timers and handlers, as the event loop of an asyncio application would."""
     async with trio.open_nursery() as nursery:
-        path.calls.handlers.workers = TaskPool(nursery, partial(path.on_error, "calls"))
+        path.calls.handlers.run_in(TaskPool(nursery, partial(path.on_error, "calls")))
         try:
             await scheduler.run()
         finally:

@@ -166,6 +166,18 @@ class CallDriver:
         if while_draining:
             self.handlers.undrained[endpoint] = None
 
+    def serve_untrusted(
+        self, endpoint: str, handler: Handler, *, while_draining: bool = False
+    ) -> None:
+        """Register the handler that untrusted clients reach at `endpoint`. See `serve`.
+
+        The handler gets no actor. One that authorizes requests needs `ClientGateway.serve`.
+        """
+        assert endpoint not in self.untrusted_handlers
+        self.untrusted_handlers[endpoint] = handler
+        if while_draining:
+            self.handlers.undrained[endpoint] = None
+
     @property
     def loop_endpoints(self) -> Collection[str]:
         """The endpoints whose handlers run in this driver's event loop."""
@@ -621,7 +633,7 @@ class CallDriver:
         """Enforce deadlines and run handlers, until cancelled."""
         assert isinstance(self.scheduler, TrioScheduler)
         async with trio.open_nursery() as nursery:
-            self.handlers.workers = TaskPool(nursery, partial(self._on_error, "calls"))
+            self.handlers.run_in(TaskPool(nursery, partial(self._on_error, "calls")))
             nursery.start_soon(self.scheduler.run)
             try:
                 await self._alarm.run()

@@ -62,6 +62,10 @@ class HandlerSupervisor:
         """Set to prompt `CallDriver.drain` to recheck whether draining is complete."""
         self.rejected_count = 0
 
+    def run_in(self, workers: JobRunner) -> None:
+        """Start accepting calls, and run their handlers in `workers`."""
+        self.workers = workers
+
     def pair_with(self, other: HandlerSupervisor) -> None:
         """Make both supervisors include each other's handlers in their counts and load reports."""
         self._running_elsewhere, other._running_elsewhere = other._running, self._running

@@ -1,11 +1,13 @@
 """Drives the Raft core, and lets every node submit commands and read replicated state.
 
-Features use `log.py`, whatever the node's role is, and `member/role.py` changes that role.
+Features register their state machines with `machines.py`, and submit commands through `log.py` or,
+to combine concurrent ones, `batches.py`. These work in every role. `role.py` starts a node in its
+role, and `member/role.py` changes it.
 
 | Folder | What it holds |
 |---|---|
 | `member/` | The role of a voter or learner, which runs the Raft core. |
-| `disk/` | What such a node stores, and the transfer of snapshots. |
+| `disk/` | What such a node stores: its log and its snapshots. |
 | `client/` | The role of a client or observer, which has the state but no log. |
 | `feed/` | The stream through which a member gives its state to those nodes. |
 | `sessions/` | Leases and exactly-once commands, in every role. |

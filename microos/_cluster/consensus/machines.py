@@ -36,6 +36,10 @@ class MachineRegistry:
         self.forked_at = 0
         """The first log position (see `pack_position`) that differs from the previous history."""
 
+    def add_audit_trail(self, get_trail: Callable[[], AuditTrail]) -> None:
+        """Include a state machine's trail in `node.auth.audit`."""
+        self.audit_trails.append(get_trail)
+
     def register(
         self,
         machine: StateMachine,

@@ -84,7 +84,7 @@ class QuorumProbe:
         self.restarts_voter = False
         """Whether this process will itself restart the only voter, so any outage is temporary."""
         calls.serve_inline(PING, lambda body, sender, responder: self._pong(sender))
-        calls.untrusted_handlers[PING] = self._serve_untrusted
+        calls.serve_untrusted(PING, self._serve_untrusted)
 
     async def _serve_untrusted(self, call: IncomingCall) -> bytes:
         return self._pong(call.caller)

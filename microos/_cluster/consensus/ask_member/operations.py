@@ -18,7 +18,7 @@ from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.ask_member.asker import MemberAsker
+from microos._cluster.consensus.ask_member.failover import MemberAsker
 from microos._cluster.kernel import Kernel
 from microos.errors import RejectedError
 

@@ -25,7 +25,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.ask_member.asker import MemberAsker
+from microos._cluster.consensus.ask_member.failover import MemberAsker
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor, on_behalf_of
 from microos.errors import (

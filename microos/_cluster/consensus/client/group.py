@@ -46,7 +46,7 @@ from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
-from microos._cluster.consensus.ask_member.failover import MemberChooser
+from microos._cluster.consensus.ask_member.chooser import MemberChooser
 from microos._cluster.consensus.client.origin import StateOrigin
 from microos._cluster.consensus.feed.protocol import (
     BARRIER,

@@ -1,249 +1,147 @@
-"""Transfers snapshots between nodes. A snapshot arrives complete and verified, or not at all.
+"""Takes snapshots of the state machines, and compacts the Raft log with them.
 
-    leader                                            follower
-      SnapshotOffer(transfer, message, size, digest) ─▶
-      SnapshotPiece(transfer, offset, data) ─▶ …      ◀─ SnapshotAck(transfer, bytes so far)
-                                                      ◀─ SnapshotAck(transfer, size): verified
-
-The pieces and the bytes in flight shrink on a slow link, so a snapshot never delays Raft's own
-frames for long. A transfer that stalls or loses its connection resumes at the last acknowledged
-byte, and the sender holds the data in memory, so newer snapshots don't affect it. A snapshot is
-passed to the Raft core only after it has been fully received and its digest has been verified.
+A snapshot is written in the background while the log keeps growing. The files that it refers to are
+saved first, and the entries that it covers are discarded last, so a crash at any point leaves
+either the old snapshot with its log or the new one.
 """
 
-from collections import deque
-from collections.abc import Callable
-from typing import Annotated
+from __future__ import annotations
 
-import msgspec
+from collections.abc import Awaitable, Callable
+
 import trio
 
-from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import xxh3
-from microos._base.types import NodeId, RandomSource
-from microos._base.window import TransferWindow
-from microos._cluster.statistics import QueueStatistics
-from microos._net.wire import Channel
-from microos._storage.disk import Disk
-from microos._storage.snapshot import decode_snapshot, read_snapshot_bytes
-from microos.errors import RemoteProtocolError, StorageError
-from microos.raft.messages import InstallSnapshot, check_mark
+from microos._base.platform import release_free_memory
+from microos._base.types import Index
+from microos._cluster.runtime import Runtime
+from microos._storage.snapshot import RELEASE_MEMORY_ABOVE, drop_older, write_snapshot
+from microos._storage.wal import WriteAheadLog
+from microos._telemetry.log_record import log_event
+from microos.errors import StorageError
+from microos.raft.composite import CompositeMachine
+from microos.raft.core import Raft
+from microos.raft.entry import SnapshotMark
+from microos.raft.log import entry_size
+from microos.settings import RaftSettings
 
-WINDOW_MAX = 512 * limits.KIB
-"""The maximum number of bytes in flight."""
-
-QUEUEING_DELAY = 0.4
-"""Seconds of queueing delay at which the window shrinks, so that background transfers yield."""
-
-RESEND_AFTER = 5.0
-"""Seconds without progress before the unacknowledged pieces are sent again."""
-
-PROGRESS_TIMEOUT = 60.0
-"""Seconds without progress before a transfer is aborted. Raft then starts a new one."""
-
-_Data = Annotated[bytes, msgspec.Meta(max_length=limits.SNAPSHOT_CHUNK)]
+SNAPSHOT_BACKOFF = 5.0
+"""Seconds before a failed snapshot is retried. This is long because snapshots are expensive."""
 
 
-class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Starts a snapshot transfer, aborting any transfer that is already in progress."""
-
-    transfer: int
-    message: InstallSnapshot
-    size: Annotated[int, msgspec.Meta(ge=1, le=limits.SNAPSHOT_MAX)]
-    digest: int
-
-
-class SnapshotPiece(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    transfer: int
-    offset: int
-    data: _Data
-
-
-class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Acknowledges the contiguous bytes received so far. A `size` of -1 reports a failure."""
-
-    transfer: int
-    size: int
-
-
-_decode: Decoder[SnapshotOffer | SnapshotPiece | SnapshotAck] = Decoder(
-    SnapshotOffer | SnapshotPiece | SnapshotAck
-)
-
-
-class ReceivedSnapshot(msgspec.Struct, frozen=True):
-    """A snapshot that has been received in full and verified."""
-
-    message: InstallSnapshot
-    sender: NodeId
-    chunks: tuple[bytes, ...]
-    """The serialized state machines."""
-
-
-class _IncomingTransfer(msgspec.Struct):
-    offer: SnapshotOffer
-    sender: NodeId
-    data: bytearray = bytearray()
-
-
-class _OutgoingTransfer:
-    def __init__(self) -> None:
-        self.acknowledged = 0
-        self.moved = trio.Event()
-
-
-class SnapshotTransfers:
-    """Sends and receives a node's snapshots.
+class RaftSnapshots:
+    """One member's snapshot files: those that it takes, and those that the leader sends.
 
     Args:
-        is_leader: Returns whether a node is our current leader. Offers from other nodes are
-            ignored.
+        save_files: Writes the files that the machines' current state refers to.
     """
 
     def __init__(
         self,
-        *,
-        clock: Clock,
-        random: RandomSource,
-        disk: Disk,
-        send: Callable[[NodeId, Channel, bytes], bool],
-        on_arrived: Callable[[ReceivedSnapshot], None],
-        is_leader: Callable[[NodeId], bool] = lambda node: True,
+        runtime: Runtime,
+        settings: RaftSettings,
+        raft: Raft,
+        wal: WriteAheadLog,
+        machines: CompositeMachine,
+        save_files: Callable[[], Awaitable[None]] | None,
     ) -> None:
-        self._clock = clock
-        self._random = random
-        self._disk = disk
-        self._send = send
-        self._on_arrived = on_arrived
-        self._is_leader = is_leader
-        self._incoming: _IncomingTransfer | None = None
-        self._outgoing: dict[int, _OutgoingTransfer] = {}
+        self._runtime = runtime
+        self._clock = runtime.clock
+        self._settings = settings
+        self._raft = raft
+        self._wal = wal
+        self._machines = machines
+        self._save_files = save_files
+        self._mark = raft.log.mark
+        """The position of the newest snapshot on disk."""
+        self._restoring: dict[SnapshotMark, tuple[bytes, ...]] = {}
+        """Snapshots received from the leader that haven't been written to disk yet."""
+        self._snapshotting = False
+        self._unreleased_bytes = 0
+        """Bytes of log that have been compacted since free memory was last returned to the OS."""
+        self._nursery: trio.Nursery
+        self._schedule_turn: Callable[[], None]
+        self.compaction: SnapshotMark | None = None
+        """The position of a newly written snapshot, up to which the next turn compacts the log."""
+        self.readers: dict[object, Callable[[], Index]] = {}
+        """For each state stream, a function that returns the next entry that it needs."""
+        since_mark = Index(self._mark.index + 1 if self._mark else 1)
+        self.bytes_since_mark = sum(map(entry_size, raft.log.slice(since_mark, machines.applied)))
 
-    @property
-    def received(self) -> int:
-        """The number of bytes received in the transfer that is in progress."""
-        return 0 if self._incoming is None else len(self._incoming.data)
+    def attach(self, nursery: trio.Nursery, schedule_turn: Callable[[], None]) -> None:
+        """Set the nursery for snapshot tasks, and the callback that schedules a driver turn."""
+        self._nursery = nursery
+        self._schedule_turn = schedule_turn
 
-    def queues(self) -> tuple[QueueStatistics, ...]:
-        size = self.received
-        return (
-            QueueStatistics("snapshots.incoming_bytes", size, limits.SNAPSHOT_MAX, "latest", 0),
-        )
+    def take_if_due(self, *, is_disk_full: bool) -> None:
+        """Start a snapshot if the log has reached its size threshold, or to free up a full disk."""
+        since = self._machines.applied - (self._mark.index if self._mark else 0)
+        if not self._snapshotting and (
+            since >= self._settings.snapshot_after_entries
+            or self.bytes_since_mark >= self._settings.snapshot_after_bytes
+            or (since > 0 and is_disk_full)
+        ):
+            self._snapshotting = True
+            self._nursery.start_soon(self._snapshot)
 
-    async def send(self, node_id: NodeId, message: InstallSnapshot) -> bool:
-        """Send the snapshot that `message` refers to, and return whether it arrived intact."""
-        try:
-            data = await read_snapshot_bytes(self._disk, message.mark)
-        except (StorageError, OSError):
-            return False
-        transfer = self._random.randrange(1 << 62)
-        outgoing = self._outgoing[transfer] = _OutgoingTransfer()
-        try:
-            offer = SnapshotOffer(transfer, message, len(data), xxh3(data))
-            self._send(node_id, Channel.SNAPSHOT, encode(offer))
-            return await self._stream(node_id, transfer, data, outgoing)
-        finally:
-            del self._outgoing[transfer]
+    async def _snapshot(self) -> None:
+        """Write a snapshot of the current state, retrying until it succeeds."""
+        is_reported = False
+        while True:
+            try:
+                await self._write_snapshot()
+                break
+            except (StorageError, OSError) as error:
+                self._runtime.counters["snapshots.failed"] += 1
+                if not is_reported:
+                    log_event(
+                        self._runtime.observe, "warning", "node.snapshot_failed", reason=str(error)
+                    )
+                    is_reported = True
+            await self._clock.sleep_until(self._clock.now() + SNAPSHOT_BACKOFF)
+        self._snapshotting = False
 
-    async def _stream(
-        self, node_id: NodeId, transfer: int, data: bytes, outgoing: _OutgoingTransfer
-    ) -> bool:
-        window = TransferWindow(WINDOW_MAX, QUEUEING_DELAY)
-        in_flight: deque[tuple[int, float]] = deque()  # The end and send time of each piece.
-        sent, moved_at = 0, self._clock.now()
-        while (before := outgoing.acknowledged) < len(data):
-            sent = max(sent, before)
-            while sent < min(len(data), before + window.size):
-                size = min(limits.SNAPSHOT_CHUNK, window.size // 2)
-                piece = SnapshotPiece(transfer, sent, data[sent : sent + size])
-                if not self._send(node_id, Channel.SNAPSHOT, encode(piece)):
-                    break
-                sent += len(piece.data)
-                in_flight.append((sent, self._clock.now()))
-            outgoing.moved = trio.Event()
-            with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
-                await outgoing.moved.wait()
-            now = self._clock.now()
-            if outgoing.acknowledged > before:
-                moved_at = now
-                while in_flight and in_flight[0][0] <= outgoing.acknowledged:
-                    window.measure(in_flight.popleft()[1], now)
-                window.acknowledge(outgoing.acknowledged - before, sent - before)
-            elif outgoing.acknowledged <= 0 or now >= moved_at + PROGRESS_TIMEOUT:
-                return False  # Without any progress, the follower may have missed the offer.
-            else:
-                window, sent = TransferWindow(WINDOW_MAX, QUEUEING_DELAY), before
-                in_flight.clear()
-        return True
+    async def _write_snapshot(self) -> None:
+        """Write a snapshot of the current state, then discard the log entries that it covers."""
+        applied, size = self._machines.applied, self.bytes_since_mark
+        term = self._raft.log.term(applied)
+        if term is None or self._raft.log.pending is not None:
+            return  # A received snapshot is about to replace the log and the state.
+        mark = SnapshotMark(applied, term, self._machines.configuration, self._machines.time)
+        state = self._machines.snapshot_lazily()
+        if self._save_files is not None:
+            await self._save_files()
+        await write_snapshot(self._runtime.disk, mark, state)
+        await self._wal.compact(mark)
+        self._unreleased_bytes += size
+        if self._unreleased_bytes > RELEASE_MEMORY_ABOVE:
+            self._unreleased_bytes = 0
+            release_free_memory()
+        await drop_older(self._runtime.disk, mark)
+        self.bytes_since_mark = max(0, self.bytes_since_mark - size)
+        if self._mark is None or self._mark.index < mark.index:
+            self._mark = self.compaction = mark
+            self._schedule_turn()
 
-    def receive(self, body: bytes, sender: NodeId) -> None:
-        """Handle a frame from the snapshot channel.
+    def compact(self) -> None:
+        """Let the core drop the entries that the newest snapshot covers and no stream needs."""
+        mark, self.compaction = self.compaction, None
+        assert mark is not None
+        log = self._raft.log
+        first = log.first_within(mark.index, self._settings.trailing_bytes)
+        if lagging := [index for read in self.readers.values() if (index := read()) < first]:
+            oldest = log.first_within(mark.index, self._settings.catch_up_bytes)
+            first = min((index for index in lagging if index >= oldest), default=first)
+        self._raft.compact(mark, first)
 
-        Raises:
-            RemoteProtocolError: If the frame violates the protocol.
-        """
-        message = _decode(body)
-        match message:
-            case SnapshotOffer() if self._is_leader(sender):
-                check_mark(message.message)
-                self._incoming = _IncomingTransfer(message, sender)
-                self._drop_if_abandoned(self._incoming, -1)
-            case SnapshotAck(transfer, size):
-                outgoing = self._outgoing.get(transfer)
-                if outgoing is not None and not 0 <= size <= outgoing.acknowledged:
-                    outgoing.acknowledged = size
-                    outgoing.moved.set()
-            case SnapshotPiece():
-                self._receive_piece(message, sender)
+    def add_received(self, mark: SnapshotMark, chunks: tuple[bytes, ...]) -> None:
+        """Buffer a snapshot from the leader until the batch that refers to it is written."""
+        self._restoring[mark] = chunks
+        self.bytes_since_mark = 0
 
-    def _drop_if_abandoned(self, incoming: _IncomingTransfer, size: int) -> None:
-        """Discard a transfer that has stalled at `size` bytes, or else schedule another check."""
-        if self._incoming is not incoming:
-            return
-        if len(incoming.data) == size:
-            self._incoming = None
-            return
-        size = len(incoming.data)
-        self._clock.call_at(
-            self._clock.now() + PROGRESS_TIMEOUT,
-            lambda: self._drop_if_abandoned(incoming, size),
-        )
-
-    def _receive_piece(self, piece: SnapshotPiece, sender: NodeId) -> None:
-        incoming = self._incoming
-        if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
-            if piece.offset:  # This node has restarted or changed leaders since the offer.
-                self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, -1)))
-            return
-        if piece.offset != len(incoming.data):
-            # A piece or an acknowledgement was lost with its connection.
-            ack = SnapshotAck(piece.transfer, len(incoming.data))
-            self._send(sender, Channel.SNAPSHOT, encode(ack))
-            return
-        if len(incoming.data) + len(piece.data) > incoming.offer.size:
-            self._incoming = None
-            raise RemoteProtocolError(
-                f"the snapshot exceeds its announced size of {incoming.offer.size} bytes"
-            )
-        incoming.data += piece.data
-        size = len(incoming.data)
-        if size == incoming.offer.size:
-            self._incoming = None
-            size = self._finish(incoming)
-        self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
-
-    def _finish(self, incoming: _IncomingTransfer) -> int:
-        """Verify and deliver the snapshot. Return the size to acknowledge, or -1 on failure."""
-        data = bytes(incoming.data)
-        if xxh3(data) != incoming.offer.digest:
-            return -1
-        try:
-            mark, chunks = decode_snapshot(data)
-        except StorageError:
-            return -1
-        if mark != incoming.offer.message.mark:
-            return -1
-        self._on_arrived(ReceivedSnapshot(incoming.offer.message, incoming.sender, chunks))
-        return len(data)
+    async def write_received(self, mark: SnapshotMark) -> None:
+        """Write a received snapshot to its file, which must exist before the log refers to it."""
+        if mark in self._restoring:  # A previous attempt may already have written the file.
+            await write_snapshot(self._runtime.disk, mark, self._restoring[mark])
+            if sum(map(len, self._restoring.pop(mark))) > RELEASE_MEMORY_ABOVE:
+                release_free_memory()
+        self._mark = mark

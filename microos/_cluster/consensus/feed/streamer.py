@@ -152,12 +152,10 @@ class StateStreamer:
         calls.serve(PROBE, self._probe, while_draining=True)
         self._gateway.serve(COMMIT, self._commit_untrusted)
         # The feed authenticates its client for every message, and the others return no data.
-        calls.untrusted_handlers |= {
-            FEED: self._feed,
-            VACANCY: self._vacancy,
-            BARRIER: self._barrier,
-            PROBE: self._probe,
-        }
+        calls.serve_untrusted(FEED, self._feed)
+        calls.serve_untrusted(VACANCY, self._vacancy)
+        calls.serve_untrusted(BARRIER, self._barrier)
+        calls.serve_untrusted(PROBE, self._probe)
 
     async def end(self) -> None:
         """End all streams, so that the followers fail over to other members."""
@@ -266,7 +264,7 @@ class StateStreamer:
                 await results.wait_arrived()
                 return b""
             stream = self._progress[call.caller] = _StreamProgress(position)
-            readers = group.consensus.storage.readers
+            readers = group.consensus.storage.snapshots.readers
             if views is None:
                 readers[results] = lambda: Index(max(stream.position, stream.snapshot) + 1)
             try:

@@ -6,7 +6,7 @@
                                                  └▶ reads, diagnostic events
 
 The driver has three parts: `inbox.py` queues the core's input, `requests.py` holds the commands and
-reads that tasks are waiting for, and `disk/storage.py` writes the log and the snapshots.
+reads that tasks are waiting for, and `disk/` holds the log and the snapshots.
 
 Each turn drains the whole inbox before it checks any timers, so a node that was paused reads its
 messages before it suspects anyone. Draining the inbox also provides group commit: all commands in a
@@ -31,7 +31,7 @@ import trio
 from microos._base.alarm import Alarm
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.disk.snapshots import ReceivedSnapshot
+from microos._cluster.consensus.disk.snapshot_transfer import ReceivedSnapshot
 from microos._cluster.consensus.disk.storage import RaftStorage
 from microos._cluster.consensus.member.command_guard import CommandGuard
 from microos._cluster.consensus.member.inbox import RaftInbox
@@ -230,7 +230,7 @@ class RaftDriver:
         self._check_cluster_version()
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self.storage.attach(nursery, self._schedule_turn)
+            self.storage.snapshots.attach(nursery, self._schedule_turn)
             nursery.start_soon(self._alarm.run)
             nursery.start_soon(self._work)
             nursery.start_soon(self._work)
@@ -295,10 +295,10 @@ class RaftDriver:
         """Process the inbox and any expired timers, and carry out the effects."""
         now = self._clock.now()
         self.inbox.drain(now)
-        if self.storage.compaction is not None:
+        if self.storage.snapshots.compaction is not None:
             # Defer compaction until this point, when the Raft core has been notified that the
             # entries were applied.
-            self.storage.compact()
+            self.storage.snapshots.compact()
         self.requests.propose(now)
         self.requests.retry_reads(now)
         self.raft.wake(now)
@@ -354,7 +354,7 @@ class RaftDriver:
     def _persist(self, persist: PersistBatch) -> None:
         if persist.snapshot is not None:
             chunks = self._arrived[persist.snapshot]
-            self.storage.add_snapshot(persist.snapshot, chunks)
+            self.storage.snapshots.add_received(persist.snapshot, chunks)
             self._machines.restore(chunks)
             for machine, event in self._machines.restored():
                 self._on_event(machine, event)
@@ -383,7 +383,7 @@ class RaftDriver:
         for entry in entries:
             done = self._machines.apply(entry)
             is_private = is_private and done.is_private
-            self.storage.bytes_since_mark += entry_size(entry)
+            self.storage.snapshots.bytes_since_mark += entry_size(entry)
             pending = self.requests.commands.get((done.session, done.sequence))
             if pending is not None and done.result is not None:
                 pending.result = done.result

@@ -19,7 +19,7 @@ from microos._base.types import BootId, Index, NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.disk.files import OpenLog
-from microos._cluster.consensus.disk.snapshots import SnapshotTransfers
+from microos._cluster.consensus.disk.snapshot_transfer import SnapshotTransfers
 from microos._cluster.consensus.disk.storage import RaftStorage, StorageStatus
 from microos._cluster.consensus.feed.protocol import PROBE_AGE, SLOW_LINK
 from microos._cluster.consensus.freshness import Freshness

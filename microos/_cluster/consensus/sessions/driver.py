@@ -49,7 +49,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.duration import DerivedTimeouts
 from microos._base.exceptions import MultiStepChange
 from microos._base.types import NodeId, SessionId
-from microos._cluster.consensus.ask_member.failover import MemberChooser
+from microos._cluster.consensus.ask_member.chooser import MemberChooser
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions.expiry import (
     KeepAliveRequest,

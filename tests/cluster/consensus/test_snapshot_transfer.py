@@ -14,7 +14,7 @@ from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus.disk.snapshots import (
+from microos._cluster.consensus.disk.snapshot_transfer import (
     WINDOW_MAX,
     ReceivedSnapshot,
     SnapshotAck,

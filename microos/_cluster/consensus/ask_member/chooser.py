@@ -1,0 +1,38 @@
+"""Selects a member for requests that any replica of the Raft log can serve."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+
+from microos._base.clock import Clock
+from microos._base.types import NodeId, RandomSource
+
+
+class MemberChooser:
+    """Distributes requests randomly across members, avoiding those that have failed recently.
+
+    Args:
+        avoid_for: Seconds for which a member is avoided after a failure.
+    """
+
+    def __init__(self, clock: Clock, random: RandomSource, avoid_for: float) -> None:
+        self._clock = clock
+        self._random = random
+        self._avoid_for = avoid_for
+        self._failed_at: dict[NodeId, float] = {}
+
+    def report_failure(self, member: NodeId) -> None:
+        self._failed_at[member] = self._clock.now()
+
+    def is_avoided(self, member: NodeId) -> bool:
+        return self._failed_at.get(member, -inf) > self._clock.now() - self._avoid_for
+
+    def choose(self, members: Sequence[NodeId]) -> NodeId | None:
+        """Return a random healthy member or, if all have failed, the least recently failed one."""
+        failed = self._failed_at = {
+            n: at for n, at in self._failed_at.items() if self.is_avoided(n)
+        }
+        if others := [member for member in members if member not in failed]:
+            return self._random.choice(others)
+        return min(members, key=failed.__getitem__, default=None)

@@ -1,0 +1,249 @@
+"""Transfers snapshots between nodes. A snapshot arrives complete and verified, or not at all.
+
+    leader                                            follower
+      SnapshotOffer(transfer, message, size, digest) ─▶
+      SnapshotPiece(transfer, offset, data) ─▶ …      ◀─ SnapshotAck(transfer, bytes so far)
+                                                      ◀─ SnapshotAck(transfer, size): verified
+
+The pieces and the bytes in flight shrink on a slow link, so a snapshot never delays Raft's own
+frames for long. A transfer that stalls or loses its connection resumes at the last acknowledged
+byte, and the sender holds the data in memory, so newer snapshots don't affect it. A snapshot is
+passed to the Raft core only after it has been fully received and its digest has been verified.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import xxh3
+from microos._base.types import NodeId, RandomSource
+from microos._base.window import TransferWindow
+from microos._cluster.statistics import QueueStatistics
+from microos._net.wire import Channel
+from microos._storage.disk import Disk
+from microos._storage.snapshot import decode_snapshot, read_snapshot_bytes
+from microos.errors import RemoteProtocolError, StorageError
+from microos.raft.messages import InstallSnapshot, check_mark
+
+WINDOW_MAX = 512 * limits.KIB
+"""The maximum number of bytes in flight."""
+
+QUEUEING_DELAY = 0.4
+"""Seconds of queueing delay at which the window shrinks, so that background transfers yield."""
+
+RESEND_AFTER = 5.0
+"""Seconds without progress before the unacknowledged pieces are sent again."""
+
+PROGRESS_TIMEOUT = 60.0
+"""Seconds without progress before a transfer is aborted. Raft then starts a new one."""
+
+_Data = Annotated[bytes, msgspec.Meta(max_length=limits.SNAPSHOT_CHUNK)]
+
+
+class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Starts a snapshot transfer, aborting any transfer that is already in progress."""
+
+    transfer: int
+    message: InstallSnapshot
+    size: Annotated[int, msgspec.Meta(ge=1, le=limits.SNAPSHOT_MAX)]
+    digest: int
+
+
+class SnapshotPiece(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    transfer: int
+    offset: int
+    data: _Data
+
+
+class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Acknowledges the contiguous bytes received so far. A `size` of -1 reports a failure."""
+
+    transfer: int
+    size: int
+
+
+_decode: Decoder[SnapshotOffer | SnapshotPiece | SnapshotAck] = Decoder(
+    SnapshotOffer | SnapshotPiece | SnapshotAck
+)
+
+
+class ReceivedSnapshot(msgspec.Struct, frozen=True):
+    """A snapshot that has been received in full and verified."""
+
+    message: InstallSnapshot
+    sender: NodeId
+    chunks: tuple[bytes, ...]
+    """The serialized state machines."""
+
+
+class _IncomingTransfer(msgspec.Struct):
+    offer: SnapshotOffer
+    sender: NodeId
+    data: bytearray = bytearray()
+
+
+class _OutgoingTransfer:
+    def __init__(self) -> None:
+        self.acknowledged = 0
+        self.moved = trio.Event()
+
+
+class SnapshotTransfers:
+    """Sends and receives a node's snapshots.
+
+    Args:
+        is_leader: Returns whether a node is our current leader. Offers from other nodes are
+            ignored.
+    """
+
+    def __init__(
+        self,
+        *,
+        clock: Clock,
+        random: RandomSource,
+        disk: Disk,
+        send: Callable[[NodeId, Channel, bytes], bool],
+        on_arrived: Callable[[ReceivedSnapshot], None],
+        is_leader: Callable[[NodeId], bool] = lambda node: True,
+    ) -> None:
+        self._clock = clock
+        self._random = random
+        self._disk = disk
+        self._send = send
+        self._on_arrived = on_arrived
+        self._is_leader = is_leader
+        self._incoming: _IncomingTransfer | None = None
+        self._outgoing: dict[int, _OutgoingTransfer] = {}
+
+    @property
+    def received(self) -> int:
+        """The number of bytes received in the transfer that is in progress."""
+        return 0 if self._incoming is None else len(self._incoming.data)
+
+    def queues(self) -> tuple[QueueStatistics, ...]:
+        size = self.received
+        return (
+            QueueStatistics("snapshots.incoming_bytes", size, limits.SNAPSHOT_MAX, "latest", 0),
+        )
+
+    async def send(self, node_id: NodeId, message: InstallSnapshot) -> bool:
+        """Send the snapshot that `message` refers to, and return whether it arrived intact."""
+        try:
+            data = await read_snapshot_bytes(self._disk, message.mark)
+        except (StorageError, OSError):
+            return False
+        transfer = self._random.randrange(1 << 62)
+        outgoing = self._outgoing[transfer] = _OutgoingTransfer()
+        try:
+            offer = SnapshotOffer(transfer, message, len(data), xxh3(data))
+            self._send(node_id, Channel.SNAPSHOT, encode(offer))
+            return await self._stream(node_id, transfer, data, outgoing)
+        finally:
+            del self._outgoing[transfer]
+
+    async def _stream(
+        self, node_id: NodeId, transfer: int, data: bytes, outgoing: _OutgoingTransfer
+    ) -> bool:
+        window = TransferWindow(WINDOW_MAX, QUEUEING_DELAY)
+        in_flight: deque[tuple[int, float]] = deque()  # The end and send time of each piece.
+        sent, moved_at = 0, self._clock.now()
+        while (before := outgoing.acknowledged) < len(data):
+            sent = max(sent, before)
+            while sent < min(len(data), before + window.size):
+                size = min(limits.SNAPSHOT_CHUNK, window.size // 2)
+                piece = SnapshotPiece(transfer, sent, data[sent : sent + size])
+                if not self._send(node_id, Channel.SNAPSHOT, encode(piece)):
+                    break
+                sent += len(piece.data)
+                in_flight.append((sent, self._clock.now()))
+            outgoing.moved = trio.Event()
+            with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
+                await outgoing.moved.wait()
+            now = self._clock.now()
+            if outgoing.acknowledged > before:
+                moved_at = now
+                while in_flight and in_flight[0][0] <= outgoing.acknowledged:
+                    window.measure(in_flight.popleft()[1], now)
+                window.acknowledge(outgoing.acknowledged - before, sent - before)
+            elif outgoing.acknowledged <= 0 or now >= moved_at + PROGRESS_TIMEOUT:
+                return False  # Without any progress, the follower may have missed the offer.
+            else:
+                window, sent = TransferWindow(WINDOW_MAX, QUEUEING_DELAY), before
+                in_flight.clear()
+        return True
+
+    def receive(self, body: bytes, sender: NodeId) -> None:
+        """Handle a frame from the snapshot channel.
+
+        Raises:
+            RemoteProtocolError: If the frame violates the protocol.
+        """
+        message = _decode(body)
+        match message:
+            case SnapshotOffer() if self._is_leader(sender):
+                check_mark(message.message)
+                self._incoming = _IncomingTransfer(message, sender)
+                self._drop_if_abandoned(self._incoming, -1)
+            case SnapshotAck(transfer, size):
+                outgoing = self._outgoing.get(transfer)
+                if outgoing is not None and not 0 <= size <= outgoing.acknowledged:
+                    outgoing.acknowledged = size
+                    outgoing.moved.set()
+            case SnapshotPiece():
+                self._receive_piece(message, sender)
+
+    def _drop_if_abandoned(self, incoming: _IncomingTransfer, size: int) -> None:
+        """Discard a transfer that has stalled at `size` bytes, or else schedule another check."""
+        if self._incoming is not incoming:
+            return
+        if len(incoming.data) == size:
+            self._incoming = None
+            return
+        size = len(incoming.data)
+        self._clock.call_at(
+            self._clock.now() + PROGRESS_TIMEOUT,
+            lambda: self._drop_if_abandoned(incoming, size),
+        )
+
+    def _receive_piece(self, piece: SnapshotPiece, sender: NodeId) -> None:
+        incoming = self._incoming
+        if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
+            if piece.offset:  # This node has restarted or changed leaders since the offer.
+                self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, -1)))
+            return
+        if piece.offset != len(incoming.data):
+            # A piece or an acknowledgement was lost with its connection.
+            ack = SnapshotAck(piece.transfer, len(incoming.data))
+            self._send(sender, Channel.SNAPSHOT, encode(ack))
+            return
+        if len(incoming.data) + len(piece.data) > incoming.offer.size:
+            self._incoming = None
+            raise RemoteProtocolError(
+                f"the snapshot exceeds its announced size of {incoming.offer.size} bytes"
+            )
+        incoming.data += piece.data
+        size = len(incoming.data)
+        if size == incoming.offer.size:
+            self._incoming = None
+            size = self._finish(incoming)
+        self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
+
+    def _finish(self, incoming: _IncomingTransfer) -> int:
+        """Verify and deliver the snapshot. Return the size to acknowledge, or -1 on failure."""
+        data = bytes(incoming.data)
+        if xxh3(data) != incoming.offer.digest:
+            return -1
+        try:
+            mark, chunks = decode_snapshot(data)
+        except StorageError:
+            return -1
+        if mark != incoming.offer.message.mark:
+            return -1
+        self._on_arrived(ReceivedSnapshot(incoming.offer.message, incoming.sender, chunks))
+        return len(data)

@@ -1,0 +1,161 @@
+"""Enqueues the ticks of a cron schedule, on the one instance of its service that is elected.
+
+    read the schedule and the leader's clock ─▶ `AdvanceSchedule` ─▶ sleep until the next tick ─┐
+                    ▲                                                                           │
+                    └───────────────────────────────────────────────────────────────────────────┘
+
+The election only decides whose declaration is in force while a deployment changes it. The cursor
+(`_schedules.py`) is what prevents duplicates. Daemons therefore need neither the application's code
+nor a time zone database, and a schedule ends when no running instance declares it any longer.
+
+The stored declaration remains in force until it is replaced, so a new version first settles the
+ticks that its predecessor left behind, and its own expression never applies retroactively.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+
+import msgspec
+
+from microos._base import limits
+from microos._base.backoff import Backoff
+from microos._endpoints.endpoint import Endpoint
+from microos._telemetry.log_record import log_event
+from microos._telemetry.span_recorder import INTERNAL
+from microos._values.times import to_datetime
+from microos.errors import LimitError, UnavailableError, UncertainError
+from microos.sync._leader_task import BoundLeaderTask, LeaderTask
+from microos.sync._lock import Lease
+from microos.task._cron import CronExpression, CronSchedule
+from microos.task._inspector import TaskInspector
+from microos.task._machine import TaskMachine, Verdict
+from microos.task._record import TIME_MAX
+from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
+
+TIMEOUT = 5.0
+RETRY_BACKOFF = Backoff(0.1, 5.0)
+
+SILENT_FAILURES = 3
+"""The number of consecutive failures that an ordinary Raft election may cause."""
+
+TIMER_MAX = 60.0
+"""The longest sleep in seconds, because the timer misses clock steps and a laptop's sleep."""
+
+CLOCK_CORRECTION = 3 * 3600.0
+"""Like cron(8), a schedule treats a clock that goes back by more seconds than this as corrected.
+
+Otherwise, a clock that was once a year ahead would silence the schedule for a year.
+"""
+
+
+def schedule_tasks(
+    inspector: TaskInspector, declared: Iterable[tuple[Endpoint, CronSchedule]]
+) -> list[BoundLeaderTask]:
+    """Return a leader task for each schedule, so that one node at a time runs it."""
+    tasks: list[BoundLeaderTask] = []
+    for endpoint, each in declared:
+        catch_up = min(each.catch_up, TIME_MAX - 1)
+        spec = ScheduleSpec(each.expression, each.timezone, each.overlap, catch_up)
+        run = _Ticker(inspector, endpoint, spec).run
+        tasks.append((LeaderTask(endpoint.name.rpartition(".")[0], endpoint.function, run), run))
+    return tasks
+
+
+class _Ticker:
+    """Runs one schedule while this node leads its election."""
+
+    def __init__(self, inspector: TaskInspector, endpoint: Endpoint, spec: ScheduleSpec) -> None:
+        self._kernel = kernel = inspector.kernel
+        self._clock = kernel.runtime.clock
+        self._inspector = inspector
+        self._endpoint = endpoint
+        self._name = endpoint.name
+        self._spec = spec
+        self._expression = CronExpression(spec.expression, spec.timezone)
+
+    async def run(self, lease: Lease) -> None:
+        failures = 0
+        while True:
+            try:
+                with self._kernel.telemetry.recorder.span(INTERNAL, "task.cron"):
+                    reading = await self._inspector.read_schedule(self._name, TIMEOUT)
+                read_at, stored, now = self._clock.now(), reading.schedule, reading.now
+                # If the lease outlived the read, the command can't overwrite a successor's.
+                lease.check()
+                if stored and stored.cursor > now + CLOCK_CORRECTION:
+                    await self._advance(stored, now)
+                elif not stored or stored.spec != self._spec or stored.next_tick <= now:
+                    await self._advance(stored, max(now, stored.cursor if stored else 0.0))
+                else:
+                    await self._sleep_until(read_at + max(stored.next_tick - now, 0.001))
+                failures = 0
+            except (UnavailableError, UncertainError, LimitError) as error:
+                if failures == SILENT_FAILURES:
+                    log_event(
+                        self._kernel.runtime.observe,
+                        "warning",
+                        "task.cron_stalled",
+                        task=self._name,
+                        reason=str(error),
+                    )
+                await self._sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                failures += 1
+
+    async def _sleep_until(self, at: float) -> None:
+        """Sleep until either the monotonic clock or the wall clock says that it is time."""
+        clock = self._clock
+        wall = clock.wall() + at - clock.now()
+        await clock.sleep_until(min(at, clock.now() + TIMER_MAX))
+        while clock.now() < at and clock.wall() < wall:
+            await clock.sleep_until(min(at, clock.now() + TIMER_MAX))
+
+    async def _advance(self, stored: ScheduleRecord | None, now: float) -> None:
+        tick, missed = self._settle(stored, now) if stored else (None, 0)
+        next_tick = min(self._expression.next_tick(now), TIME_MAX - 1)
+        command = AdvanceSchedule(
+            self._name, stored.cursor if stored else None, self._spec, now, next_tick, missed
+        )
+        verdict = await (self._commit(command) if tick is None else self._enqueue(command, tick))
+        if verdict == "full":
+            raise LimitError(
+                f"cannot run the schedule of {self._name}: `task.quota` is exhausted, the "
+                f"service already has {limits.SERVICE_SCHEDULES_MAX} schedules, or the cluster "
+                f"has {limits.SCHEDULES_MAX}"
+            )
+        if missed and verdict != "ignored":
+            self._warn(missed, "no instance of the service could enqueue them in time")
+        if verdict == "overlapped":
+            self._warn(1, "the previous run hasn't finished")
+
+    def _settle(self, stored: ScheduleRecord, now: float) -> tuple[float | None, int]:
+        """Return the tick to run, if any, and the number of ticks that won't be run."""
+        try:
+            expression = CronExpression(stored.spec.expression, stored.spec.timezone)
+        except ValueError:  # The previous instance had another time zone database.
+            expression = self._expression
+        count = len([*islice(expression.ticks(stored.cursor, now), limits.CRON_MISSED_MAX)])
+        tick = expression.last_tick(max(stored.cursor, now - self._spec.catch_up), now)
+        return tick, count - (tick is not None)
+
+    async def _enqueue(self, command: AdvanceSchedule, tick: float) -> Verdict:
+        time = to_datetime(tick)
+        id = f"{self._name}@{time:%Y-%m-%dT%H:%M:%SZ}"
+        arguments = self._endpoint.encode((time,) if self._endpoint.parameters else ())
+        with self._kernel.telemetry.recorder.span("publish", self._name, {"task": id}) as span:
+            run = ScheduledRun(id, arguments, span.encode_event_context())
+            return await self._commit(msgspec.structs.replace(command, run=run))
+
+    async def _commit(self, command: AdvanceSchedule) -> Verdict:
+        return (await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)).verdicts[0]
+
+    def _warn(self, count: int, reason: str) -> None:
+        log_event(
+            self._kernel.runtime.observe,
+            "warning",
+            "task.cron_ticks_skipped",
+            task=self._name,
+            count=count,
+            reason=reason,
+        )
