@@ -17,6 +17,7 @@ from pathlib import Path
 
 from microos._base.exports import PUBLIC_MODULES
 from microos._execution.handle import Handle
+from microos._execution.portal.front_ends import NodeHandle
 
 ROOT = Path(__file__).parents[1]
 
@@ -56,12 +57,17 @@ FUNCTIONS = {
 LAZY = "class LazyNode(Node):\n    def close(self) -> None: ..."
 
 
+INTERNAL_BASES = {"Handle": Handle, "NodeHandle": NodeHandle}
+"""The base classes that have no public members, which the stub leaves out."""
+
+
 def handles() -> list[type]:
     """Return the public classes that other threads use through proxies, base classes first."""
     modules = [import_module(f"microos.{name}") for name in PUBLIC_MODULES]
     exported = [getattr(module, name) for module in modules for name in module.__all__]
     classes = [base for each in exported if isinstance(each, type) for base in each.__mro__[::-1]]
-    return [each for each in dict.fromkeys(classes) if Handle in each.__mro__[1:]]
+    public = [each for each in dict.fromkeys(classes) if each not in INTERNAL_BASES.values()]
+    return [each for each in public if issubclass(each, Handle)]
 
 
 def stub() -> str:
@@ -116,7 +122,7 @@ def _class(node: ast.ClassDef) -> ast.ClassDef:
                 is_shown = "overload" in _decorators(part) or name not in has_overloads
                 if is_public and is_shown:
                     body.append(_method(part))
-    bases = [base for base in node.bases if ast.unparse(base) != "Handle"]
+    bases = [base for base in node.bases if ast.unparse(base) not in INTERNAL_BASES]
     return ast.ClassDef(node.name, bases, [], body or [ast.Expr(ast.Constant(...))], [])
 
 

@@ -69,9 +69,7 @@ K = TypeVar("K", bound=str | bytes)
 S = TypeVar("S")
 Arguments = TypeVarTuple("Arguments")
 
-class NodeHandle: ...
-
-class Node(NodeHandle):
+class Node:
     discovery: Discovery
     router: Router
     routes: Routes

@@ -9,7 +9,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import Address, BootId, NodeId
-from microos._telemetry.log_record import LogRecord, record
+from microos._telemetry.log_record import LogRecord, log_event
 
 FOREIGN_INTERVAL = 60.0
 """Minimum seconds between reports of foreign traffic from one host. Counters aren't affected."""
@@ -117,6 +117,10 @@ class RejectionReporter:
         self.rejected: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
         """The time, host and kind of the latest handshakes and admission requests that failed."""
 
+    def observe(self, source: str, line: LogRecord) -> None:
+        """Pass on a line from `log_event`, along with the links' other events."""
+        self._emit(line)
+
     def foreign_connection(self, source: Address, what: str) -> None:
         """Count a foreign connection, and report it at most once a minute per source."""
         self._counters[f"links.{what}"] += 1
@@ -143,7 +147,7 @@ class RejectionReporter:
         now = self._clock.now()
         if now >= self._exhausted_until:
             self._exhausted_until = now + FOREIGN_INTERVAL
-            self._emit(record("warning", "links.files_exhausted", {}))
+            log_event(self.observe, "warning", "links.files_exhausted")
 
     def check(self) -> None:
         """Assert all invariants."""

@@ -42,7 +42,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock, next_second
 from microos._base.duration import DerivedTimeouts
 from microos._base.types import Address, BootId, NodeId, RandomSource, is_untrusted
-from microos._net.diagnostics import LinkDiagnostic
+from microos._net.diagnostics import RejectionReporter
 from microos._net.handshake import (
     Bye,
     HandshakeConnection,
@@ -55,7 +55,7 @@ from microos._net.handshake import (
 )
 from microos._net.network import ByteStream, Network, TlsSessionFactory
 from microos._security.user_credential import UserCredential
-from microos._telemetry.log_record import record
+from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError
 
 IDLE_BEFORE_PROBE = 10.0
@@ -209,7 +209,7 @@ class LinkTable(Protocol):
     @property
     def address_of(self) -> Callable[[NodeId], Address | None]: ...
     @property
-    def on_diagnostic(self) -> Callable[[LinkDiagnostic], None]: ...
+    def reports(self) -> RejectionReporter: ...
     def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool: ...
     def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
 
@@ -525,19 +525,26 @@ class ConnectionWatchdog:
         self._switched_at = self._clock.now()
         self.connection.switch(new.stream, peer_received)
         self._links.counters["links.replaced"] += 1
-        peer = {"node": self.connection.node_id, "address": self.connection.address}
-        self._links.on_diagnostic(record("info", "links.connection_replaced", peer))
+        log_event(
+            self._links.reports.observe,
+            "info",
+            "links.connection_replaced",
+            node=self.connection.node_id,
+            address=self.connection.address,
+        )
 
     def _abort_stalled(self) -> None:
         self.connection.abort()
         self._links.counters["links.stalled"] += 1
-        fields = {
-            "node": self.connection.node_id,
-            "address": self.connection.address,
-            "advice": (
+        log_event(
+            self._links.reports.observe,
+            "warning",
+            "links.connection_stalled",
+            node=self.connection.node_id,
+            address=self.connection.address,
+            advice=(
                 "handshakes with this node succeed but data doesn't get through, which usually "
                 "means that the network drops large packets; lower the interface's MTU, clamp the "
                 "TCP MSS, or allow ICMP 'fragmentation needed' and 'packet too big' messages"
             ),
-        }
-        self._links.on_diagnostic(record("warning", "links.connection_stalled", fields))
+        )

@@ -1,8 +1,8 @@
 """What the web framework integrations share: error responses, and finding the process's node.
 
-An application's responses use the status codes of the HTTP API (`_responses.py`), but they are read
-by the public rather than by operators, and the application's own code chose what to call. Only a
-rejection therefore reveals its message, and a service that is missing is a server error, not a 404.
+An application's responses use the status codes of the HTTP API (`http/_responses.py`), but they are
+read by the public rather than by operators, and the application's own code chose what to call. Only
+a rejection therefore reveals its message, and a missing service is a server error, not a 404.
 """
 
 from __future__ import annotations

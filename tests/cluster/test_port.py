@@ -184,7 +184,7 @@ def test_seeds_given_to_open_select_the_lan_preset() -> None:
     open_node: Any = opener((), ["10.0.0.6:7946"], settings, (), None, False)
 
     expected = Settings.lan(rpc={"timeout": 3.0}, seeds=["10.0.0.6:7946"], **SECURE)
-    assert open_node.args[0] == expected
+    assert open_node.args[0].settings == expected
 
 
 def test_processes_share_a_port_range_until_it_is_exhausted() -> None:

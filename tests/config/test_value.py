@@ -21,6 +21,7 @@ from microos._execution.handle import run_inline
 from microos._security.access import Authorizer
 from microos._security.keyring import Keyring
 from microos.config._config import Config, ConfigItem
+from microos.config._edits import ConfigEdits
 from microos.config._machine import ConfigMachine
 from microos.config._resolver import ConfigResolver
 from microos.config._value import DeclaredValues
@@ -61,7 +62,9 @@ class OneNode:
         self.reencryption = SimpleNamespace(register=lambda task: None)
         kernel = cast(Kernel, self)
         resolver = ConfigResolver(kernel, "a", ())
-        self.config = Config(kernel, resolver, DeclaredValues(kernel, resolver, run_inline))
+        values = DeclaredValues(kernel, resolver, run_inline)
+        self.config = Config(kernel, resolver, values)
+        self._features = SimpleNamespace(config_edits=ConfigEdits(kernel, resolver, values))
 
     def register(self, machine: ConfigMachine, on_event: Any) -> None:
         self._machine = machine

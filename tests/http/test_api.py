@@ -62,7 +62,7 @@ SERVICE = {
 async def test_links_to_events_can_contain_any_name() -> None:
     value = {"name": "50%?/a", "author": "ann"}
     event = SimpleNamespace(id="1", topic="microos.config.changed", time=1.0, value=value)
-    node = Mock(event=Mock(search=AsyncMock(return_value=[event])))
+    node = Mock(events=Mock(search=AsyncMock(return_value=[event])))
 
     (found,) = await dashboard._latest_events(node)
 
@@ -75,8 +75,9 @@ async def test_revoked_machines_are_listed_with_the_nodes(monkeypatch: pytest.Mo
         "b", "2f", "10.0.0.6:7946", ("orders",), 0.0, None, is_client=False, is_revoked=False
     )
     revoked = replace(machine, revoked_at=86400.0, is_revoked=True)
+    ring = SimpleNamespace(members=(), holdings={})
     node: Any = SimpleNamespace(
-        kv=SimpleNamespace(_ring=lambda: SimpleNamespace(members=(), holdings={})),
+        _features=Mock(**{"kernel.ring.current.return_value": (ring, None)}),
         auth=SimpleNamespace(cluster=SimpleNamespace(machines=lambda: (revoked,))),
         monitor=SimpleNamespace(nodes=tuple, outages=tuple),
     )

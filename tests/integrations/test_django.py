@@ -25,7 +25,7 @@ from django.http import HttpRequest, HttpResponse
 from django.test import AsyncClient, Client, override_settings
 from django.urls import path
 from django.views.decorators.cache import cache_page
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 import microos
@@ -269,12 +269,22 @@ def play(engine: Any, script: list[Any]) -> list[Any]:
         for key in known:
             stored = engine(key)
             seen.append((dict(stored.items()), stored.session_key is None))
+        # At the very moment of its expiry, Django neither loads a session nor clears it.
+        now += timedelta(microseconds=1)
         db.SessionStore.clear_expired()
         return [*seen, [engine().exists(key) for key in known]]
 
 
 @pytest.mark.usefixtures("node")
 class TestSessions:
+    @example(
+        [
+            (0, ("set_expiry", False, (60,), {})),
+            (0, ("save", False, (), {})),
+            (0, ("wait", False, (), {})),
+        ],
+        False,
+    )
     @given(st.lists(st.tuples(st.integers(0, 1), session_calls), max_size=12), st.booleans())
     def test_they_behave_like_database_sessions(self, script: list[Any], is_durable: bool) -> None:
         start: list[Any] = [(0, ("save", False, (), {})), (1, ("share", False, (), {})), *script]

@@ -45,7 +45,7 @@ NOT_FOR_CLIENTS = (
         "_cluster.consensus.feed.streamer",
     ),
     *("_cluster.formation.bootstrap", "_net.local"),
-    *("_storage.system", "_storage.wal"),
+    "_storage.wal",
     *("raft.autopilot", "raft.bootstrap", "raft.core", "raft.log", "raft.messages"),
 )
 
