@@ -442,12 +442,16 @@ def test_explain_names_the_preset_instead_of_its_values(preset: Settings, tmp_pa
 
 @pytest.mark.parametrize("way", WAYS)
 def test_a_preset_only_field_is_not_a_setting(way: str) -> None:
-    with pytest.raises(SettingsError, match=r"raft\.inflight_max.*: no such setting; remove it$"):
+    with pytest.raises(
+        SettingsError, match=r"raft\.inflight_max.*: only the preset chooses this value; remove it$"
+    ):
         WAYS[way](raft={"inflight_max": 1})
 
 
 def test_a_preset_only_field_has_no_variable() -> None:
-    with pytest.raises(SettingsError, match=r"INFLIGHT_MAX\): no such setting; remove it$"):
+    with pytest.raises(
+        SettingsError, match=r"INFLIGHT_MAX\): only the preset chooses this value; remove it$"
+    ):
         Settings.load(None, {"MICROOS_RAFT__INFLIGHT_MAX": "1"})
 
 

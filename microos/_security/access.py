@@ -252,6 +252,18 @@ class AccessDenied(msgspec.Struct, frozen=True):
     """Whether the request was actually denied, rather than only counted."""
 
 
+_SUCCESSORS = {
+    "microos.config.audit": "microos.config.history",
+    "microos.event.retry_one": "microos.event.retry",
+}
+"""For each removed operation, the one that has taken over its job."""
+
+
+def _resource_pattern(rule: Rule) -> str:
+    """Return the resources that a rule covers. Removing an operation must not lift a denial."""
+    return rule.resource if rule.allow else _SUCCESSORS.get(rule.resource, rule.resource)
+
+
 class CompiledPolicy:
     """A set of rules, compiled for fast evaluation. Immutable apart from its caches."""
 
@@ -260,7 +272,9 @@ class CompiledPolicy:
             sorted(rules, key=lambda rule: (-rule.priority, rule.allow, rule.number))
         )
         """The rules in order of precedence: the first match wins."""
-        self._patterns = [(_pattern(rule.resource), _pattern(rule.source)) for rule in self.rules]
+        self._patterns = [
+            (_pattern(_resource_pattern(rule)), _pattern(rule.source)) for rule in self.rules
+        ]
         resources = [rule.resource.partition("/") for rule in self.rules]
         self._data = [_pattern(operation) for operation in {r[0]: None for r in resources if r[1]}]
         """Patterns for the data operations that at least one rule covers."""

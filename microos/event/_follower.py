@@ -8,7 +8,7 @@ one cancels `next_page` and calls it again, which loses no events.
 from __future__ import annotations
 
 from microos._base.clock import Clock
-from microos.errors import MicroosError, UnauthorizedError
+from microos.errors import UnavailableError, UncertainError
 from microos.event._chunk import EventFilter
 from microos.event._store import READ_WAIT, EventPage, EventStore
 
@@ -31,11 +31,10 @@ async def next_page(
 
     Raises:
         UnauthorizedError: If this is an untrusted client, and a member denied the read.
+        MicroosError: If the read fails in another way that waiting doesn't cure.
     """
     while True:
         try:
             return await store.read(after, event_filter, until=clock.now() + wait)
-        except UnauthorizedError:
-            raise
-        except MicroosError:
+        except (UnavailableError, UncertainError):
             await clock.sleep_until(clock.now() + RETRY_DELAY)

@@ -8,9 +8,9 @@ from functools import partial
 from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.ask_member.failover import MemberAsker, is_denial
+from microos._cluster.consensus.ask_member.failover import MemberAsker, is_denial, is_verdict
 from microos._cluster.kernel import Kernel
-from microos.errors import UnavailableError
+from microos.errors import MicroosError, NoQuorumError, UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._machine import PublishResult, Retention, SetRetention
 from microos.event._publisher import EventPublisher
@@ -71,7 +71,7 @@ class RemoteLog:
 
         Raises:
             NoQuorumError: If no member responds in time.
-            UnauthorizedError: If this is an untrusted client, and the member denied the request.
+            MicroosError: If a member denied the request, or the members kept rejecting it.
         """
         deadline = self._clock.now() + request.wait + RESPONSE_TIMEOUT
         while True:
@@ -79,7 +79,15 @@ class RemoteLog:
             # guaranteed to store every event that this node has published or read. A new asker does
             # so even if that member has failed an earlier request.
             asker = MemberAsker(self._kernel, READ, is_final=is_denial, delays=RETRY_DELAYS)
-            page = await asker.ask(partial(self._attempt, request), deadline)
+            try:
+                page = await asker.ask(partial(self._attempt, request), deadline)
+            except NoQuorumError as error:
+                # One member may reject what another can serve. If that has gone on until the
+                # deadline, the rejection mustn't pass for an outage, which callers wait out.
+                last = error.__cause__
+                if isinstance(last, MicroosError) and is_verdict(last):
+                    raise last from None
+                raise
             if page is not None:
                 return page
 

@@ -59,6 +59,7 @@ from microos.event._follower import next_page
 from microos.event._group_machine import (
     Command,
     CommitOffsets,
+    DeleteGroup,
     FailedAttempt,
     GroupChanged,
     GroupCommandApplied,
@@ -100,6 +101,12 @@ After a crash, the events that were handled since the last commit are redelivere
 
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
+
+REDIS_POSITION_MIN = 1 << 61
+"""A lower bound of the positions that 0.3.0 derived from the timestamps of Redis stream entries.
+
+The built-in log would only get there after eight million cluster epochs.
+"""
 
 UNAVAILABLE_EVENTS_TIMEOUT = 60.0
 """Seconds that a consumer waits for unavailable events before skipping them."""
@@ -443,6 +450,7 @@ class GroupConsumer:
         if start is None and all(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
             start = "latest"
         end = await self._store.end()
+        await self._discard_redis_offsets()
         after, platform_after = end if start == "latest" else 0, 0 if start else end
         service, local = self.declared.name.rpartition(".")[0], self._kernel.local
         client_id = local.node_id if local.is_untrusted else ""
@@ -467,13 +475,29 @@ class GroupConsumer:
         if joined.has_created:
             self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
 
+    async def _discard_redis_offsets(self) -> None:
+        """Delete the group if it last consumed from Redis, so that joining creates it again.
+
+        Its offsets lie beyond the end of the log, so it would skip every event and report no lag.
+
+        Raises:
+            ConflictError: If the sessions of its former consumers haven't expired yet.
+        """
+        name = self.declared.group
+        group = self._groups.machine.groups.get(name)
+        if group is None:
+            return
+        if any(each.progress.position >= REDIS_POSITION_MIN for each in group.partitions):
+            await self._kernel.log.execute(GroupMachine, DeleteGroup(name), timeout=TIMEOUT)
+            self._report_failure("", "discarded the group's offsets, which referred to Redis")
+
     async def _log_backlog(self, after: int, end: int) -> None:
         """Log a new group's backlog by counting its events between two positions."""
         backlog = 0
         while after < end:
             try:
                 page = await next_page(self._store, self._clock, after, self._filter, wait=0.0)
-            except UnauthorizedError:
+            except MicroosError:
                 break
             backlog += sum(stored.position <= end for stored in page.events)
             if page.position <= after:
@@ -579,6 +603,7 @@ class GroupConsumer:
 
     async def _read(self, core: ConsumerCore, session: NodeSession, workers: TaskPool) -> None:
         give_up_at = inf
+        failure = ""
         while True:
             self._has_room = trio.Event()
             next_read = core.next_read()
@@ -591,8 +616,12 @@ class GroupConsumer:
             with trio.CancelScope() as self._reading:
                 try:
                     page = await next_page(self._store, self._clock, after, event_filter)
-                except UnauthorizedError:
-                    self._leave_denied()
+                except MicroosError as error:
+                    if isinstance(error, UnauthorizedError):
+                        self._leave_denied()
+                    elif str(error) != failure:
+                        failure = str(error)  # Log each failure once, not on every retry.
+                        self._report_failure("", failure)
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if page is None:
                 continue

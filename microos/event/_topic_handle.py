@@ -234,6 +234,7 @@ class Topic(Handle, Generic[T]):
             require_seconds("since", since)
         if after is not None:
             require_count("after", after)
+        require_str("origin", origin)
         for name, text in (metadata or {}).items():
             require_str(f"metadata {name!r}", text)
         event_filter = EventFilter(

@@ -4,7 +4,7 @@
                           └─▶ small and large UDP echoes ────────┘
 
 A node chooses its own targets, so a request can't direct probes at an address. Concurrent requests
-share one round of probes, and rounds are spaced apart. A node loads this module on first use.
+share one round of probes, and rounds are spaced apart.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,6 @@
 """The problems that a node observes locally, and reports to the health engine on request.
 
-A node loads this module when it is first asked. Ages are sent instead of times, so that a report
-doesn't depend on the node's wall clock.
+Ages are sent instead of times, so that a report doesn't depend on the node's wall clock.
 """
 
 from collections import Counter

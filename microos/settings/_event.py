@@ -51,7 +51,8 @@ def validate_event(event: EventSettings) -> Iterator[str]:
     if not url.startswith("kafka"):
         yield (
             "event.backend: events can't be stored in Redis or Valkey; use Kafka, as in "
-            "kafka://HOST:PORT, or remove the setting to store them in the cluster"
+            "kafka://HOST:PORT, or remove the setting to store them in the cluster. Events that "
+            "are still in Redis aren't moved, so let the previous release handle them first"
         )
         return
     try:

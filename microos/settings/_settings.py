@@ -495,7 +495,7 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
         elif name in ("host", "port"):
             errors.append(f"{name}{item.where}: no such setting; set `bind` to HOST:PORT or :PORT")
         elif name in _FIELD_TYPES:
-            errors.append(f"{name}{item.where}: no such setting; remove it")
+            errors.append(f"{name}{item.where}: only the preset chooses this value; remove it")
         elif name in _REMOVED:
             errors.append(f"{name}{item.where}: no longer configurable; remove it")
         else:

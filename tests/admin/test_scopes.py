@@ -16,6 +16,7 @@ from microos._security.access import (
     Actor,
     Authorizer,
     Identity,
+    Rule,
     check_scope_name,
     command_scope,
     on_behalf_of,
@@ -93,3 +94,24 @@ def test_documents_of_other_commands_need_more_than_the_scope_of_config() -> Non
     authorize(access, "config.rollback", "token", namespace="default")
     with pytest.raises(UnauthorizedError):
         authorize(access, "config.rollback", "token", namespace=NAMESPACE)
+
+
+@pytest.mark.parametrize(
+    ("removed", "operation"),
+    [("event.retry_one", "event.retry"), ("config.audit", "config.documents")],
+)
+def test_a_rule_that_denies_a_removed_operation_denies_its_successor(
+    removed: str, operation: str
+) -> None:
+    async def verify(token: str, recipient: object) -> Identity:
+        return Identity("ann", frozenset(["microos:config:read", "microos:event:write"]))
+
+    access = Authorizer("shop", lambda rejected: None)
+    access.authority.verify = verify  # type: ignore[method-assign]
+    access.replace([], "enforce")
+    authorize(access, operation, "token")
+
+    access.replace([Rule(f"microos.{removed}", allow=False)], "enforce")
+
+    with pytest.raises(UnauthorizedError):
+        authorize(access, operation, "token")

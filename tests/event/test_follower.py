@@ -1,4 +1,4 @@
-"""Following the event log outlasts an outage, but not a denial."""
+"""Following the event log outlasts an outage, but not a permanent error."""
 
 from typing import Any
 
@@ -6,7 +6,14 @@ import pytest
 from trio.testing import MockClock
 
 from microos._base.clock import SystemClock
-from microos.errors import MicroosError, NoQuorumError, UnauthorizedError, UncertainError
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    RemoteError,
+    UnauthorizedError,
+    UncertainError,
+)
 from microos.event._chunk import EventFilter
 from microos.event._follower import RETRY_DELAY, next_page
 from microos.event._store import READ_WAIT, EventPage
@@ -37,8 +44,11 @@ async def test_a_failed_read_is_repeated_from_the_same_position_after_a_delay(
     assert store.reads == [(7, READ_WAIT + retries * RETRY_DELAY) for retries in range(3)]
 
 
-async def test_a_denied_read_is_not_repeated(autojump_clock: MockClock) -> None:
-    store: Any = FailingStore(UnauthorizedError())
+@pytest.mark.parametrize("error", [UnauthorizedError, RejectedError, RemoteError])
+async def test_a_read_that_fails_permanently_is_not_repeated(
+    autojump_clock: MockClock, error: type[MicroosError]
+) -> None:
+    store: Any = FailingStore(error())
 
-    with pytest.raises(UnauthorizedError):
+    with pytest.raises(error):
         await next_page(store, SystemClock(), 7, EventFilter())

@@ -113,8 +113,10 @@ class EventUsers:
         )
         for number in count():
             think_ns = exponential(self._chance.getrandbits(64), events.think_ns)
-            await self._sleep(think_ns / SECOND)
-            if self._sim.now >= self._stop:
+            # A long pause would outlast the run, and the check below would never be made.
+            left_ns = max(0, self._stop - self._sim.now)
+            await self._sleep(min(think_ns, left_ns) / SECOND)
+            if think_ns >= left_ns or self._sim.now >= self._stop:
                 break
             order = draw_order(self._chance, is_quiet=self._sim.now >= self._tail)
             key = f"k{self._chance.randrange(events.keys)}"
