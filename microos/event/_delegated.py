@@ -5,7 +5,7 @@
 | publishing a dead letter | a consumer may lack write access, so it must not supply the event |
 | listing groups | its view contains only the groups in which it consumes |
 
-The operations on failing events and dead letters are delegated too (`_failures.py`).
+The operations on failing events and dead letters are delegated too (`_remedies.py`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from microos._cluster.kernel import Kernel
 from microos._telemetry.log_record import log_event
 from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
-from microos.event._consumer import DeadLetter
+from microos.event._delivery import DeadLetter
 from microos.event._group_machine import GroupMachine
 from microos.event._record import BROKER_POSITIONS, PARTITIONS, decode_record
 from microos.event._store import READ_WAIT, EventBroker, EventStore

@@ -15,14 +15,14 @@ import msgspec
 from microos._base.arguments import require_seconds
 from microos._cluster.kernel import Kernel
 from microos.errors import UnavailableError
-from microos.event._consumer import DeadLetter
 from microos.event._delegated import DelegatedOperations, GroupInfo
-from microos.event._failures import EventFailures
+from microos.event._delivery import DeadLetter
 from microos.event._group_machine import GroupMachine
 from microos.event._lag import LagMeter
 from microos.event._log import EventLog
 from microos.event._publisher import EventPublisher
 from microos.event._reader import PageIterator, StoreReads
+from microos.event._remedies import EventFailures
 from microos.event._remote import RemoteLog
 from microos.event._store import EventBroker, EventStore
 from microos.event._subscriber import ConsumerGroups, GroupConsumer

@@ -1,7 +1,7 @@
 """The consumers on this node, each of which runs one durable handler in its consumer group.
 
     `_group_machine.py`  partition assignment  ─┐
-    `_store.py`          events                 ├─▶ `_consumer.py` ─▶ handler
+    `_store.py`          events                 ├─▶ `_delivery.py` ─▶ handler
     offset commits      ◀── every 0.1 s ───────┘
 
 Like lock ownership, group membership is tied to a session. If the session is lost, the partitions
@@ -54,7 +54,7 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.event._chunk import EventChunk, EventFilter
-from microos.event._consumer import ConsumerCore, DeadLetter, EventDelivery
+from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._follower import next_page
 from microos.event._group_machine import (
     Command,

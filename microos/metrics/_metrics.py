@@ -22,6 +22,7 @@ from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import MetricFamily, Sample, process_registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
+from microos.metrics._addition import SeriesTotal
 from microos.metrics._process import prometheus_client_counts
 from microos.metrics._reporter import MetricReporter
 from microos.metrics._reports import (
@@ -29,7 +30,6 @@ from microos.metrics._reports import (
     SeriesValue,
     upscale,
 )
-from microos.metrics._totals import SeriesTotal
 from microos.metrics._traffic import service_of
 
 CHECKPOINT_INTERVAL = 10

@@ -20,7 +20,7 @@ from microos.errors import (
     RemoteError,
     UnavailableError,
 )
-from microos.event._consumer import DeadLetter, EventDelivery
+from microos.event._delivery import DeadLetter, EventDelivery
 from microos.event._record import FAILED_GROUP, EventRecord, StoredEvent, decode_record
 from microos.event._subscriber import RETRY_DELAY, TIMEOUT, ConsumerGroups, GroupConsumer
 from microos.event._topic import DurableSubscription

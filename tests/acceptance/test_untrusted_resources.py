@@ -22,7 +22,7 @@ from microos.config._machine import ConfigMachine
 from microos.config._messages import PutDocument
 from microos.errors import LeaseLostError, RejectedError, UnauthorizedError
 from microos.event._chunk import EventFilter
-from microos.event._consumer import DeadLetter
+from microos.event._delivery import DeadLetter
 from microos.event._group_machine import DeleteGroup, GroupMachine, JoinGroup
 from microos.event._machine import EventMachine, PausePublishing, PublishEvents
 from microos.event._record import EventRecord

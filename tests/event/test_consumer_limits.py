@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from microos.event._consumer import IDLE_COMMIT_PERIOD, ConsumerCore, EventDelivery
+from microos.event._delivery import IDLE_COMMIT_PERIOD, ConsumerCore, EventDelivery
 from microos.event._group_machine import PartitionProgress, UnackedEvent
 from microos.event._record import StoredEvent
 

@@ -15,7 +15,7 @@ import pytest
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
-from microos.event._consumer import ConsumerCore, DeadLetter, EventDelivery
+from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._group_machine import (
     Command,
     CommitOffsets,

@@ -572,7 +572,7 @@ CANARIES = (
     Canary(
         name="commits-offset-while-handler-runs",
         breaks="An offset commit covers events whose handlers have not returned.",
-        module="microos.event._consumer",
+        module="microos.event._delivery",
         text="            attempts = event.attempts\n",
         replacement=(
             "            if event.is_running:\n"

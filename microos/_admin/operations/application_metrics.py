@@ -73,7 +73,7 @@ async def application_metrics(node: Node, *, caller: AdminCaller) -> Application
 
 
 def _summarize(report: ClusterReport) -> ApplicationMetrics:
-    from microos.metrics._totals import SeriesTotal
+    from microos.metrics._addition import SeriesTotal
 
     def value_of(total: SeriesTotal) -> MetricValue:
         numbers = (total.value, total.mean, total.quantile(0.5), total.quantile(0.99))

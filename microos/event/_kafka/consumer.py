@@ -37,7 +37,7 @@ from microos._base.task_pool import TaskPool
 from microos._base.types import SessionId
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import MicroosError, UnavailableError
-from microos.event._consumer import DeadLetter
+from microos.event._delivery import DeadLetter
 from microos.event._group_machine import (
     BrokerFailure,
     FailedAttempt,

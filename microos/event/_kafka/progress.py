@@ -20,7 +20,7 @@ from operator import attrgetter, sub
 import msgspec
 
 from microos._base.codec import DECODE_ERRORS
-from microos.event._consumer import ConsumerCore
+from microos.event._delivery import ConsumerCore
 from microos.event._group_machine import PartitionProgress, UnackedEvent
 from microos.event._record import StoredEvent
 

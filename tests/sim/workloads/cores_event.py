@@ -15,7 +15,7 @@ from microos.errors import UncertainError
 from microos.event import _group_machine as group_machine
 from microos.event import _machine as machine
 from microos.event._chunk import EventChunk, EventFilter
-from microos.event._consumer import ConsumerCore, DeadLetter, EventDelivery
+from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._group_machine import Command, CommitOffsets, JoinGroup, LeaveGroup
 from microos.event._machine import (
     ClosedChunk,
