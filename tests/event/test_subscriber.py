@@ -15,7 +15,7 @@ from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._execution.portal.activity import Activity, current_activity
 from microos.errors import UnavailableError
-from microos.event import _consumer as consumer
+from microos.event import _delivery as consumer
 from microos.event._events import Events
 from microos.event._transient import IN_FLIGHT_MAX
 from tests.sim.scenario import Cluster, run_cluster
