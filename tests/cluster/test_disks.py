@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from microos._base.limits import MIB
-from microos._cluster.consensus.disk import storage
+from microos._cluster.consensus.disk import snapshots as raft_snapshots
 from microos._cluster.diagnostics import DiskFull
 from microos._storage.files import TEMPORARY_SUFFIX
 from microos.errors import LimitError
@@ -229,7 +229,7 @@ def test_free_memory_is_released_even_if_every_snapshot_is_small(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     releases: list[None] = []
-    monkeypatch.setattr(storage, "release_free_memory", lambda: releases.append(None))
+    monkeypatch.setattr(raft_snapshots, "release_free_memory", lambda: releases.append(None))
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

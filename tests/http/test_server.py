@@ -138,10 +138,13 @@ def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) ->
         stderr=subprocess.DEVNULL,
     )
 
+    def results_of(query: str) -> Any:
+        with urllib.request.urlopen(f"http://{own}/api/v1/query?query={query}") as response:
+            return json.load(response)["data"]["result"]
+
     def value_of(query: str) -> str:
         try:
-            with urllib.request.urlopen(f"http://{own}/api/v1/query?query={query}") as response:
-                found = json.load(response)["data"]["result"]
+            found = results_of(query)
         except urllib.error.URLError:  # Prometheus is still starting.
             return ""
         return str(found[0]["value"][1]) if found else ""
@@ -155,9 +158,11 @@ def test_prometheus_scrapes_a_node(node: tuple[Process, str], tmp_path: Path) ->
         assert before > 0
         process.set("limits", 2)
         eventually(lambda: int(value_of(changes)) > before, "it has scraped again")
-        totals = "{__name__=~%22microos_.%2B_(total|count|bucket)%22}[1h]"
-        assert value_of(f"count(count_over_time({totals})>1)") != ""
-        assert value_of(f"sum(resets({totals}))") == "0"
+        # `resets` would drop the names, and fail on two metrics that have the same labels.
+        totals = results_of("{__name__=~%22microos_.%2B_(total|count|bucket)%22}[1h]")
+        histories = [[float(value) for _, value in series["values"]] for series in totals]
+        assert any(len(history) > 1 for history in histories)
+        assert all(history == sorted(history) for history in histories)
     finally:
         server.terminate()
         server.wait(10.0)

@@ -554,13 +554,22 @@ def test_each_machine_has_one_vote_however_many_workers_it_runs(machine: Machine
     eventually(has_three_voters, "the three directories vote", timeout=2 * TIMEOUT)
     with blocking.open(seeds=addresses, client=True) as node:
         node.wait_ready(TIMEOUT)
+
+        # The member list is saved only now and then, and `a` needs it to name a dead `c`.
+        def has_saved_c() -> bool:
+            (c,) = (member for member in node.members() if member.name == "c")
+            return c.node_id.encode() in (machine.path / "a" / "members").read_bytes()
+
+        eventually(lambda: any(member.name == "c" for member in node.members()), "c is listed")
+        eventually(has_saved_c, "a has saved its member list", timeout=2 * TIMEOUT)
         holder = int((machine.path / "a" / "lock").read_text().split()[0])
         os.killpg(servers[2].pid, signal.SIGKILL)
         os.kill(holder, signal.SIGKILL)
 
         # The majority needs the vote of `a`, which its other worker takes over.
         eventually(lambda: node.config.set("open", True), "the log accepts writes again")
-    assert has_three_voters()
+    # A restarted member acknowledges entries before it has applied the earlier ones.
+    eventually(has_three_voters, "the same directories still vote")
 
 
 @pytest.mark.system
