@@ -15,6 +15,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pydantic
 import pytest
@@ -32,7 +33,7 @@ from microos._base.kafka_url import parse_url
 from microos._node.node import Node
 from microos.errors import RejectedError, SettingsError, UnavailableError, UncertainError
 from microos.event._group_machine import PartitionProgress, UnackedEvent
-from microos.event._kafka.cluster import KafkaCluster
+from microos.event._kafka.cluster import KafkaCluster, KafkaError, KafkaException
 from microos.event._kafka.consumer import BACKLOG_MAX, _Poller
 from microos.event._kafka.progress import METADATA_MAX, from_commit, to_commit
 from microos.event._kafka.records import STRUCTURED
@@ -72,6 +73,16 @@ def read_plainly(url: str, topic: str, number: int) -> list[Any]:
     messages = consumer.consume(number, 60.0)
     consumer.close()
     return messages
+
+
+def test_offsets_are_requested_again_until_a_new_partition_has_a_leader() -> None:
+    cluster = KafkaCluster("kafka://127.0.0.1:9092", "shop")
+    no_leader = KafkaException(KafkaError(KafkaError.NOT_LEADER_FOR_PARTITION))
+    future = Mock(result=Mock(side_effect=[no_leader, Mock(offset=7)]))
+    futures = {cluster.topic_partition(("orders", 0)): future}
+    vars(cluster)["_admin"] = Mock(list_offsets=Mock(return_value=futures))
+
+    assert cluster.offsets([("orders", 0)], None) == {("orders", 0): 7}
 
 
 async def test_an_ordinary_consumer_reads_our_events(kafka: str) -> None:

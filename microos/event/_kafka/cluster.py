@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
+from time import monotonic, sleep
 from typing import Any, TypeVar
 
 import trio
@@ -53,6 +54,9 @@ TIMEOUT = 5.0
 PROBE_STEP = 0.5
 """Seconds between a probe's checks for rejected credentials."""
 
+LEADER_RETRY_DELAY = 0.1
+"""Seconds before a request is repeated that found a partition without a leader."""
+
 RECORD_MAX = 4 * limits.EVENT_MAX
 """The size limit of the topics that we create. JSON and headers make a record exceed its event."""
 
@@ -69,6 +73,7 @@ _CONSUMER_DEFAULTS = {
 }
 
 _MISCONFIGURED = (KafkaError._AUTHENTICATION, KafkaError._SSL)
+_NO_LEADER = (KafkaError.NOT_LEADER_FOR_PARTITION, KafkaError.LEADER_NOT_AVAILABLE)
 _TOO_LARGE = (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE)
 _REJECTIONS = (
     KafkaError.TOPIC_AUTHORIZATION_FAILED,
@@ -250,11 +255,28 @@ class KafkaCluster:
         # Read the ends first, so that a record that arrives in between isn't skipped.
         ends = self.offsets(map(self.partition_of, requests), None) if since else {}
         level = IsolationLevel.READ_COMMITTED if stable else IsolationLevel.READ_UNCOMMITTED
-        futures = self._admin.list_offsets(requests, isolation_level=level, request_timeout=TIMEOUT)
-        found = {
-            self.partition_of(each): future.result().offset for each, future in futures.items()
-        }
+        found = self._list_offsets(requests, level)
         return {each: offset if offset >= 0 else ends[each] for each, offset in found.items()}
+
+    def _list_offsets(
+        self, requests: dict[TopicPartition, Any], level: IsolationLevel
+    ) -> dict[Partition, int]:
+        """Ask the partitions' leaders, and wait for any that has yet to take over.
+
+        A new topic is listed a moment before its partitions have leaders, and librdkafka doesn't
+        retry this request.
+        """
+        deadline = monotonic() + TIMEOUT
+        while True:
+            futures = self._admin.list_offsets(
+                requests, isolation_level=level, request_timeout=TIMEOUT
+            )
+            try:
+                return {self.partition_of(p): each.result().offset for p, each in futures.items()}
+            except KafkaException as error:
+                if error.args[0].code() not in _NO_LEADER or monotonic() > deadline:
+                    raise
+            sleep(LEADER_RETRY_DELAY)
 
     def committed(self, group: str) -> dict[Partition, TopicPartition]:
         """Return a group's committed offsets, with their metadata."""
