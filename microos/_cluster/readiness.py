@@ -22,6 +22,7 @@ from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.telemetry import NodeTelemetry
+from microos._net.links import DIAL_TIMEOUT
 from microos._telemetry.log_record import log_event
 from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE
@@ -161,6 +162,7 @@ class NodeReadiness:
         # The reason alternates as a client tries one member after another.
         healthy_at, logged = self._clock.now(), deque[str](maxlen=16)
         is_dns_reported = False
+        first_dials_end = self._clock.now() + DIAL_TIMEOUT
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             reason, now = self.reason(), self._clock.now()
@@ -175,12 +177,19 @@ class NodeReadiness:
                     is_dns_reported = True
             elif self.unreachable and self.unreachable in reason:
                 continue  # It has been logged, and the rest of the reason is only a symptom.
+            elif now < first_dials_end and self._awaits_a_seed():
+                continue  # The reason would say that the connection has timed out.
             elif reason not in logged and self.storage == "ok":  # Storage has its own events.
                 has_problem = not self._current.caught_up.is_set() and self._seed_problems()
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
                     log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
                     logged.append(reason)
                     is_dns_reported |= bool(unresolved)
+
+    def _awaits_a_seed(self) -> bool:
+        """Return whether the first attempt to reach some seed has no outcome yet."""
+        outcomes = self._members.gossip.core.seeds_missing().values()
+        return any(outcome is NO_RESPONSE for outcome in outcomes)
 
     def _seed_problems(self) -> list[str]:
         local, seeds = self._local, self._finder.seeds

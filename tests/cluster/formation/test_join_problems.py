@@ -168,3 +168,18 @@ def test_a_node_whose_seed_has_accepted_its_connection_does_not_consider_itself_
             await cluster.sleep(0.005)
 
     run_cluster(scenario, 2, seed=1, seeds=1, first=1)
+
+
+def test_a_seed_is_not_reported_while_the_first_dial_is_in_progress() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.set_fault_profile(latency=0.05)
+        # Readiness is logged on the full second, which falls into the dial in one of these phases.
+        for tenth in range(10):
+            cluster.crash(3)
+            await cluster.sleep(2.0 - cluster.now % 1.0 + tenth / 10)
+            cluster.start(3)
+            await cluster.sleep(4.0)
+        assert not [each for each in cluster.notes if is_logged(each.what, "node.not_ready")]
+
+    run_cluster(scenario, 4, seeds=1)
