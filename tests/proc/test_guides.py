@@ -118,7 +118,7 @@ class Folder:
             command if command.startswith("python") else f"{command} {option}{self._port}"
         )
 
-    def run(self, command: str) -> str:
+    def run(self, command: str, timeout: float = TIMEOUT) -> str:
         """Run a command and return its output."""
         result = subprocess.run(
             ["bash", "-c", command.replace(":8000", f":{self._port}")],
@@ -126,7 +126,7 @@ class Folder:
             env=self.environment,
             capture_output=True,
             text=True,
-            timeout=TIMEOUT,
+            timeout=timeout,
             check=False,
         )
         return result.stdout if result.returncode == 0 else ""
@@ -334,7 +334,8 @@ def test_the_tests_of_the_guide_pass(folder: Folder) -> None:
     tests = blocks("testing.md", "python")
     folder.write({**tests, "shop.py": blocks("flask.md", "python")["shop.py"]})
 
-    found = folder.run(f"pytest -q -p no:cacheprovider {' '.join(tests)} 2>&1 | tail -1")
+    command = f"pytest -q -p no:cacheprovider {' '.join(tests)} 2>&1 | tail -1"
+    found = folder.run(command, timeout=4 * TIMEOUT)  # This is a whole suite, not one command.
 
     assert re.match("9 passed", found), found
 
