@@ -102,7 +102,8 @@ class RaftSnapshots:
 
     async def _write_snapshot(self) -> None:
         """Write a snapshot of the current state, then discard the log entries that it covers."""
-        applied, size = self._machines.applied, self.bytes_since_mark
+        applied = self._machines.applied
+        size = self.bytes_since_mark
         term = self._raft.log.term(applied)
         if term is None or self._raft.log.pending is not None:
             return  # A received snapshot is about to replace the log and the state.
@@ -124,7 +125,8 @@ class RaftSnapshots:
 
     def compact(self) -> None:
         """Let the core drop the entries that the newest snapshot covers and no stream needs."""
-        mark, self.compaction = self.compaction, None
+        mark = self.compaction
+        self.compaction = None
         assert mark is not None
         log = self._raft.log
         first = log.first_within(mark.index, self._settings.trailing_bytes)
