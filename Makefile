@@ -1,9 +1,10 @@
 # All development commands. Each installs what it needs into .venv, at the versions in constraints.txt.
 #
 #   make demo [KEEP=1]                runs a cluster and a shop on loopback while nodes fail and join
-#   make test [FAST=1] [SCALE=n]      the tests that need only Python; FAST skips slow ones, SCALE runs more seeds
+#   make install                      installs everything that the tests, the linters and the site need
+#   make test [SCALE=n]               the quick tests, which need only Python; SCALE runs more seeds
 #   make test-all [SCALE=n]           fetches the servers and runs the remaining tests
-#   make coverage [FAST=1]            `make test` with branch coverage, reported in build/coverage/html
+#   make coverage                     the tests that need only Python, with branch coverage reported in build/coverage/html
 #   make lint                         checks formatting, lint (Python, JavaScript, CSS), prose, types and layers
 #   make fix                          formats the code and applies the linters' fixes
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulation runs; SEED replays one
@@ -21,7 +22,7 @@
 
 # macOS ships GNU make 3.81, bash 3.2 and BSD tools, so don't use newer features or GNU options here.
 
-.PHONY: demo test test-all coverage lint fix dist upgrade-pins sim chaos soak fuzz bench chart scale docs site
+.PHONY: install demo test test-all coverage lint fix dist upgrade-pins sim chaos soak fuzz bench chart scale docs site
 .DEFAULT_GOAL := test
 .DELETE_ON_ERROR:
 
@@ -67,32 +68,44 @@ node_modules/ready: package.json .venv/group-format
 	$(NPM) install --no-package-lock --ignore-scripts --no-audit --no-fund --loglevel error
 	@touch $@
 
+install: $(READY) $(addprefix .venv/group-,test-all format types site) node_modules/ready
+
 demo: .venv/group-demo
 	$(BIN)/python examples/cluster.py $(if $(KEEP),--keep)
 
+# The tests that need more than Python, or that repeat others with another front end or role.
+HEAVY := srv or browser or system or matrix
 # The tests that `make test` leaves to `make test-all`.
-REST := srv or browser or system or matrix
+REST := $(HEAVY) or slow or proc
+# The tests that never look at the real clock, so that they can wait for the CPU.
+VIRTUAL := sim and not (proc or srv or browser or alone)
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadgroup --durations=20 -rsfE \
 	$(if $(SCALE),--scale $(SCALE))
-SELECTED := -m "not ($(REST)$(if $(FAST), or slow or proc))"
 
 test: $(READY)
-	$(PYTEST) $(SELECTED)
-	@echo "Skipped: $(if $(FAST),slow tests (FAST=1); )tests that need servers, Java, a browser or root, the heaviest load tests and simulations, and front ends other than an asyncio client. Run them with 'make test-all'."
+	$(PYTEST) -m "not ($(REST))"
+	@echo "Skipped: slow tests, tests that start processes or need servers, a browser or root, and front ends other than an asyncio client. Run them with 'make test-all'."
 
-# The Java servers run separately, because starting them would starve the other tests of CPU. The
-# demo and the incident tests run alone, because each of them needs both cores.
+# Tests in real time spend much of it waiting, so the simulations run meanwhile, at the lowest
+# priority. The Java servers run separately, because starting them would starve the other tests of
+# CPU. The demo and the incident tests run one at a time, because each of them needs both cores.
 test-all: export REQUIRE_SERVERS := 1
 test-all: $(READY) .venv/group-test-all
-	tests/servers/fetch
-	$(PYTEST) -m "($(REST)) and not java and not alone"
-	$(PYTEST) -m "($(REST)) and java"
-	$(PYTEST) -m alone -n 0
+	@mkdir -p build; status=0; \
+	nice -n 19 $(PYTEST) -m "($(REST)) and $(VIRTUAL)" -n 2 -o faulthandler_timeout=3600 \
+		>build/simulations.log 2>&1 & simulations=$$!; \
+	trap 'kill $$simulations; exit 1' INT TERM; \
+	tests/servers/fetch || status=1; \
+	$(PYTEST) -m "($(REST)) and not ($(VIRTUAL)) and not java and not alone" || status=1; \
+	$(PYTEST) -m java || status=1; \
+	$(PYTEST) -m alone -n 0 || status=1; \
+	wait $$simulations || status=1; \
+	cat build/simulations.log; exit $$status
 	@test -e build/servers/usr/bin/telegraf || echo "Skipped, because Telegraf could not be built:" \
 		$$($(BIN)/python -m pytest --collect-only -q -m srv -k telegraf tests/metrics | grep ::)
 
 coverage: $(READY) .venv/group-coverage
-	$(PYTEST) $(SELECTED) --cov --cov-report=term --cov-report=html
+	$(PYTEST) -m "not ($(HEAVY))" --cov --cov-report=term --cov-report=html
 
 # mypy also checks the tests, so it needs everything that they import.
 lint: $(READY) .venv/group-test-all .venv/group-format .venv/group-types node_modules/ready

@@ -29,7 +29,8 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make test
+      # With the slow tests and those that start processes, which differ most between systems.
+      - run: make test REST='$(HEAVY)'
 
   # The rest of .ci/run. It unpacks Debian's servers and Chromium, and creates network namespaces.
   test-all:
