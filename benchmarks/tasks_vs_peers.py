@@ -6,6 +6,8 @@
 |---|---|---|
 | `task.noop` | no-op tasks per second, until their results are stored | Celery and taskiq |
 | `task.noop.sequential` | the same, from a producer that awaits each `enqueue` | Celery |
+| `task.def` | the same as `task.noop`, in one child process per core | Celery's prefork pool |
+| `task.commits` | the Raft entries that a lone task costs | 2 |
 | `task.waiting.mb` | the RSS that 100,000 tasks add to the largest daemon | 100 MB |
 | `task.waiting.restarted.mb` | the same, after all daemons were killed and restarted | 100 MB |
 | `task.waiting.cpu_percent` | the idle CPU time that those tasks add per daemon | 0.2% of a core |
@@ -44,6 +46,8 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 
+from itertools import pairwise
+
 import _harness
 import import_and_idle
 import msgspec
@@ -55,6 +59,7 @@ from import_and_idle import Measurement, cpu_time
 from pydantic import BaseModel
 
 import microos.aio
+from microos._admin.client import ControlClient
 from tests.proc.processes import eventually
 from tests.servers.programs import extend_path
 
@@ -76,6 +81,14 @@ service = microos.Service("bench")
 
 @service.task(concurrency=IN_FLIGHT)
 async def noop(argument: Mail) -> None:
+    pass
+
+
+processes = microos.Service("processes")
+
+
+@processes.task
+def blocking_noop(argument: Mail) -> None:
     pass
 
 
@@ -112,15 +125,17 @@ async def connect(seeds: str, *services: microos.Service) -> AsyncIterator[micro
         yield node
 
 
-async def our_worker(seeds: str) -> None:
-    async with connect(seeds, service):
+async def our_worker(seeds: str, served: microos.Service = service) -> None:
+    async with connect(seeds, served):
         await serve_forever()
 
 
-async def our_producer(seeds: str, in_flight: int = IN_FLIGHT) -> None:
+async def our_producer(
+    seeds: str, in_flight: int = IN_FLIGHT, task: Callable[[Mail], Any] = noop
+) -> None:
     async with connect(seeds) as node:
         await serve_batches(
-            lambda argument: node.tasks.enqueue(noop, argument),
+            lambda argument: node.tasks.enqueue(task, argument),
             lambda handle: handle.result(timeout=TIMEOUT),
             in_flight,
         )
@@ -137,6 +152,18 @@ async def enqueue_for_next_week(seeds: str, count: int) -> tuple[float, str]:
 
         slowest: tuple[float, str] = max(await map_concurrently(enqueue, range(count), 256))
         return slowest
+
+
+async def commits_per_task(seeds: str, count: int = 100) -> float:
+    address = seeds.partition(",")[0]
+    cluster = client_settings(seeds).cluster
+    async with connect(seeds, service) as node:
+        lengths: list[int] = []
+        with ControlClient(address, cluster=cluster, timeout=TIMEOUT) as daemon:
+            for _ in range(count):
+                await (await node.tasks.enqueue(noop, ARGUMENT)).result(timeout=TIMEOUT)
+                lengths.append(daemon.call("status")["raft_last_index"])
+        return median(after - before for before, after in pairwise(lengths))
 
 
 async def state_of(seeds: str, id: str) -> str:
@@ -200,6 +227,8 @@ PROGRAMS: dict[str, Callable[[str], Any]] = {
     "ours": our_producer,
     "ours-worker": our_worker,
     "ours-sequential": partial(our_producer, in_flight=1),
+    "ours-def": partial(our_producer, task=blocking_noop),
+    "ours-def-worker": partial(our_worker, served=processes),
     "celery-prefork": celery_producer,
     "celery-prefork-worker": partial(celery_worker, "prefork"),
     "celery-solo": celery_producer,
@@ -231,8 +260,9 @@ class Producer:
 
 
 def children(pid: int) -> list[int]:
-    """Return the processes that a process's main thread has started."""
-    return [*map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="utf-8").split())]
+    """Return the processes that a process's threads have started."""
+    lists = Path(f"/proc/{pid}/task").glob("*/children")
+    return [int(child) for each in lists for child in each.read_text(encoding="utf-8").split()]
 
 
 def cpu_time_with_children(pid: int) -> float:
@@ -279,6 +309,7 @@ def measure_waiting(folder: Path, seconds: float) -> list[Measurement]:
     with ExitStack() as stack:
         seeds, pids = start_daemons(stack, folder, ports)
         uvloop.run(enqueue_for_next_week(seeds, 1))  # This waits until the cluster has formed.
+        commits = uvloop.run(commits_per_task(seeds))
         cpu_before, empty = idle_cpu_percent(pids, seconds), largest_memory(pids)
         elections = count_elections()
         stall, id = uvloop.run(enqueue_for_next_week(seeds, WAITING))
@@ -293,6 +324,7 @@ def measure_waiting(folder: Path, seconds: float) -> list[Measurement]:
     cpu_detail = f"{cpu:.2f}% with {WAITING:,} tasks, {cpu_before:.2f}% without"
     timeout = client_settings(seeds).raft.election_timeout_max
     return [
+        Measurement("task.commits", commits, 2.0, "", "for a task that is enqueued alone"),
         loaded,
         restarted,
         Measurement("task.waiting.cpu_percent", max(0.0, cpu - cpu_before), 0.2, "%", cpu_detail),
@@ -309,7 +341,7 @@ def measure_rates(folder: Path, rounds: int, seconds: float) -> tuple[list[Compa
         eventually(lambda: is_listening(port), f"Redis in {folder} listens")
         seeds, daemons = start_daemons(stack, folder, free_ports(3))
         sides, workers = {}, []
-        for number, name in enumerate((*PEERS, "ours", "ours-sequential")):
+        for number, name in enumerate((*PEERS, "ours", "ours-sequential", "ours-def")):
             address = f"redis://{HOST}:{port}/{number}" if name in PEERS else seeds
             if f"{name}-worker" in PROGRAMS:
                 server(stack, folder, __file__, f"{name}-worker", address)
@@ -319,6 +351,7 @@ def measure_rates(folder: Path, rounds: int, seconds: float) -> tuple[list[Compa
             sides[name] = Producer(batches, [*servers, *workers, children(os.getpid())[-1]])
         claims = [Claim("task.noop", "ours", peer, 1) for peer in PEERS]
         claims.append(Claim("task.noop.sequential", "ours-sequential", "celery-prefork", 1))
+        claims.append(Claim("task.def", "ours-def", "celery-prefork", 1))
         found = _harness.measure(
             claims, sides, rounds, seconds, lambda line: print(line, file=sys.stderr, flush=True)
         )

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from microos.router._middleware import middleware
     from microos.service._current import Call, current_call
     from microos.service._service import Service
+    from microos.task._current import current_task
 
 __version__ = "0.3.0"
 
@@ -81,6 +82,7 @@ __all__ = [
     "cached",
     "current_call",
     "current_node",
+    "current_task",
     "middleware",
     "open",
     "remote",

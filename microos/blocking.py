@@ -21,7 +21,7 @@ from importlib import import_module
 from typing import Any
 
 from microos._base.exports import PUBLIC_MODULES, dir_of_exports
-from microos._execution.current_node import hosting_node, lazy_nodes
+from microos._execution.current_node import hosting_node, lazy_nodes, lazy_substitutes
 from microos._execution.handle import Handle
 from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.node_thread import NodeThread
@@ -197,6 +197,10 @@ class LazyNode:
 
     def _opened(self) -> Any:
         """Return the node, opening it first if necessary."""
+        if lazy_substitutes:
+            for service in self._services:
+                if service.name in lazy_substitutes:
+                    return lazy_substitutes[service.name]()
         hosting = handle_of(hosting_node.get()) if self._node is None else None
         hosted = () if hosting is None else features_of(hosting).host.services
         if self._services and self._services[0] in hosted:

@@ -5,6 +5,7 @@ from collections.abc import (
     Callable,
     Collection,
     Coroutine,
+    Iterable,
     Iterator,
     Mapping,
     Sequence,
@@ -59,7 +60,7 @@ from microos.router._statistics import RouterStatistics
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.sync._messages import LockOwner, LockWaiter
-from microos.task._record import TaskStatus
+from microos.task._record import TaskDetails, TaskState, TaskStatus
 from microos.trace._traces import Trace, TraceSearchResult
 
 P = ParamSpec("P")
@@ -855,6 +856,10 @@ class Tasks:
         id: str = ...,
         delay: Duration | None = ...,
         at: Instant | None = ...,
+        priority: int = ...,
+        expires: Duration | Instant | None = ...,
+        after: Iterable[TaskHandle[Any] | str] = ...,
+        replace: bool = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
     @overload
@@ -866,6 +871,10 @@ class Tasks:
         id: str = ...,
         delay: Duration | None = ...,
         at: Instant | None = ...,
+        priority: int = ...,
+        expires: Duration | Instant | None = ...,
+        after: Iterable[TaskHandle[Any] | str] = ...,
+        replace: bool = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
     @overload
@@ -878,6 +887,10 @@ class Tasks:
         id: str = ...,
         delay: Duration | None = ...,
         at: Instant | None = ...,
+        priority: int = ...,
+        expires: Duration | Instant | None = ...,
+        after: Iterable[TaskHandle[Any] | str] = ...,
+        replace: bool = ...,
         timeout: float = ...,
     ) -> TaskEnqueuer: ...
     @overload
@@ -886,6 +899,23 @@ class Tasks:
     def get(self, id: str, task: Callable[..., R]) -> TaskHandle[R]: ...
     @overload
     def get(self, id: str, task: None = ...) -> TaskHandle[Any]: ...
+    def search(
+        self,
+        task: Callable[..., Any] | str | None = ...,
+        *,
+        state: TaskState | None = ...,
+        limit: int = ...,
+        timeout: float = ...,
+    ) -> list[TaskStatus]: ...
+    def cancel_all(
+        self, task: Callable[..., Any] | str, *, state: TaskState | None = ..., timeout: float = ...
+    ) -> int: ...
+    def retry_all(
+        self, task: Callable[..., Any] | str, *, state: TaskState = ..., timeout: float = ...
+    ) -> int: ...
+    def delete_all(
+        self, task: Callable[..., Any] | str, *, state: TaskState, timeout: float = ...
+    ) -> int: ...
 
 class TaskEnqueuer:
     @overload
@@ -899,11 +929,17 @@ class TaskEnqueuer:
 
 class TaskHandle(Generic[R]):
     id: str
+    created: bool
 
     def status(self, *, timeout: float = ...) -> TaskStatus: ...
+    def details(self, *, timeout: float = ...) -> TaskDetails: ...
     def result(self, *, timeout: float = ...) -> R: ...
     def cancel(self, *, timeout: float = ...) -> bool: ...
     def retry(self, *, timeout: float = ...) -> bool: ...
+    def delete(self, *, timeout: float = ...) -> bool: ...
+    def reschedule(
+        self, *, delay: Duration | None = ..., at: Instant | None = ..., timeout: float = ...
+    ) -> bool: ...
 
 class Traces:
     def read(self, id: str, *, timeout: float = ...) -> Trace: ...

@@ -215,7 +215,8 @@ class RejectedError(MicroosError):
     `reason` is `bad_request`, `unknown_endpoint`, `cluster`, `version`, `ended` (a stream has
     ended) or `needed` (a voter can't leave). Bucket operations also use `no_data_dir`,
     `bucket_kind`, `not_durable` and `may_evict`. A restore uses `unauthenticated`, and issuing a
-    token without a cluster secret uses `no_secret`.
+    token without a cluster secret uses `no_secret`. Background tasks use `unknown_task` and, for a
+    task that never started, `cancelled`, `expired` and `dependency`.
 
     To reject a call, raise this class or your own subclass from a handler. If the calling process
     has imported your subclass, the error is re-raised in that process with its type and attributes
@@ -298,7 +299,8 @@ class RemoteError(MicroosError):
     If the handler failed with a microos error, for example from a nested call or a lock,
     `__cause__` is a copy of that error. `facts["type"]` is the name of the original exception
     class, and `facts["id"]` identifies the callee's log record. `reason` is normally `handler`; it
-    is `caller` if the exception came from the caller's input stream.
+    is `caller` if the exception came from the caller's input stream. A background task that has no
+    result also uses `timeout`, `crashed`, `interrupted`, `cancelled`, `expired` and `dropped`.
 
     Example:
         >>> math = microos.Service("math")

@@ -25,7 +25,7 @@ EXEMPT = {
     "_cluster/workers/siblings.py": ("*", "real processes and file locks"),
     "_cluster/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
     "settings/_settings.py": ("load", "reads files and the environment, once, before a node opens"),
-    "_execution/current_node.py": ("nodes", "the open nodes, for `current_node()` alone"),
+    "_execution/current_node.py": ("nodes lazy_substitutes", "for `current_node()` alone"),
     "kv/_cached.py": (
         "_namespace_of",
         "a random key suffix for closures that must not share results",
@@ -97,6 +97,9 @@ EXEMPT = {
     "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
     "_admin/tls_socket.py": ("*", "the control client's socket within TLS"),
     "_admin/client.py": ("*", "the client side of the control connection"),
+    "_task_process.py": ("*", "a real child process"),
+    "task/_importability.py": ("*", "inspects the real process; simulated tasks have no children"),
+    "task/_process_pool.py": ("*", "real child processes"),
     "testing/": ("*", "controls real processes and the simulator"),
 }
 

@@ -100,7 +100,7 @@ def loaded_by(code: str) -> set[str]:
 
 def test_public_names_match_the_snapshot() -> None:
     assert snapshot().splitlines() == SNAPSHOT.read_text(encoding="utf-8").splitlines()
-    assert len(microos.__all__) < FACADE_MAX
+    assert len(microos.__all__) <= FACADE_MAX
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from tests.public_api import assignments
 ROOT = Path(__file__).parent.parent / "microos"
 
 # The required distributions. All others are optional.
-REQUIRED = {"cryptography", "msgspec", "sortedcontainers", "trio", "xxhash"}
+REQUIRED = {"cryptography", "msgspec", "sortedcontainers", "tblib", "trio", "xxhash"}
 
 MODULES = sorted(p for p in ROOT.rglob("*.py") if p != ROOT / "__init__.py")
 

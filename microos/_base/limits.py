@@ -416,13 +416,23 @@ TASK_QUOTA_MAX = 128 * MIB
 """The default and maximum quota for tasks and delayed events, which are part of every snapshot."""
 
 TASK_RESULT_TTL = 24 * 3600.0
-TASK_VALUE_MAX = 256 * KIB
-"""The maximum size of a task's encoded arguments, and of its result."""
+TASK_IDS = 500_000
+TASK_IDS_MAX = 1_000_000
+"""The default and maximum number of finished tasks that are remembered by their ID alone."""
+
+TASK_VALUE_MAX = 1 * MIB
+TASK_ENCODED_MAX = TASK_VALUE_MAX + 4 * KIB
+"""The maximum size of a task's arguments and of its result, and the same once they are encoded."""
 
 TASK_ID_LENGTH = 256
-TASK_NAME_LENGTH = 115
-"""With its prefix, a task's name must be a valid name for a consumer group."""
+TASK_PRIORITY_MAX = 100
+TASK_DEPENDENCIES_MAX = 10_000
+TASK_PROGRESS_LENGTH = 200
+TASK_RATE_MIN = 1e-7
+TASK_RATE_MAX = 1e6
+"""The range of a function's rate limit, in tasks per second."""
 
+TASK_AUDIT_RECORDS = 1000
 TASK_CONCURRENCY_MAX = 4096
 TASKS_LISTED_MAX = 500
 

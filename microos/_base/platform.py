@@ -8,6 +8,8 @@
     stalled connections         TCP_INFO                     none; TCP's own timeout applies
     user of a Unix socket       SO_PEERCRED                  none; file permissions apply
     private keys for OpenSSL    memfd_create                 a temporary file
+    usable CPUs                 affinity, cgroup quota       all of them
+    dying with the parent       a signal from the kernel     a thread, which needs the GIL
     returning freed memory      malloc_trim                  none; the allocator does it
 
 Wherever possible, a function probes for the interface rather than for the operating system. That
@@ -23,14 +25,16 @@ import fcntl
 import os
 import resource
 import select
+import signal
 import socket
 import struct
 import sys
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from math import inf
+from math import ceil, inf
 from operator import mul
 from pathlib import Path
 from typing import NamedTuple
@@ -116,11 +120,25 @@ def write_at(descriptor: int, buffers: Sequence[memoryview], offset: int) -> int
     return os.pwrite(descriptor, b"".join(buffers), offset)
 
 
+def _create_memory_file() -> int | None:
+    """Return the descriptor of a new file that exists only in memory, if the system has those."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("microos")
+    # A Python that was built for old C libraries, like conda-forge's, lacks the wrapper.
+    with suppress(ImportError, AttributeError, OSError):
+        import ctypes  # Keeps the command line fast.
+
+        close_on_exec = 1
+        descriptor: int = ctypes.CDLL(None).memfd_create(b"microos", close_on_exec)
+        return descriptor if descriptor >= 0 else None
+    return None
+
+
 @contextmanager
 def private_file(data: bytes) -> Iterator[str]:
     """Write data to a temporary file, in memory if possible, and yield its path."""
-    if hasattr(os, "memfd_create") and (PROC / "self/fd").exists():
-        with os.fdopen(os.memfd_create("microos"), "wb") as file:
+    if (PROC / "self/fd").exists() and (descriptor := _create_memory_file()) is not None:
+        with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
             yield f"{PROC}/self/fd/{file.fileno()}"
@@ -242,6 +260,41 @@ def resident_memory() -> int:
         return int((PROC / "self/statm").read_bytes().split()[1]) * resource.getpagesize()
     except OSError:
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if IS_MACOS else 1024)
+
+
+def available_cpus() -> int:
+    """Return the number of CPUs that this process can use, which a container may limit."""
+    count = os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):
+        count = len(os.sched_getaffinity(0))
+    with suppress(OSError, ValueError):  # The quota is `max` if there is none.
+        quota, period = Path("/sys/fs/cgroup/cpu.max").read_bytes().split()
+        count = min(count, ceil(int(quota) / int(period)))
+    return count
+
+
+def die_with_parent(lifeline: int) -> None:
+    """Kill this process's group once the other end of a socket is closed, even by a crash.
+
+    Args:
+        lifeline: The socket's file descriptor. Nothing may ever be sent on it.
+    """
+    os.set_inheritable(lifeline, False)
+    if hasattr(fcntl, "F_SETSIG"):
+        # The kernel then sends the signal itself, which works even while C code holds the GIL.
+        with suppress(OSError):
+            fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpgrp())
+            fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(lifeline, fcntl.F_SETFL, fcntl.fcntl(lifeline, fcntl.F_GETFL) | os.O_ASYNC)
+
+    # This also covers a parent that has died before now.
+    def watch() -> None:
+        poll = select.poll()
+        poll.register(lifeline, select.POLLIN)
+        poll.poll()
+        os.killpg(0, signal.SIGKILL)
+
+    threading.Thread(target=watch, name="microos-lifeline", daemon=True).start()
 
 
 def open_descriptors() -> int | None:

@@ -9,9 +9,8 @@ from __future__ import annotations
 import argparse
 import logging
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Future
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import partial
 from inspect import unwrap
@@ -257,29 +256,16 @@ def _run_with_asyncio(
     serve: Callable[[AdapterFactory], Awaitable[int]], requests: StopRequests
 ) -> int:
     """Run an asyncio event loop in this thread, and the node in another."""
-    import asyncio  # Only this front end needs it.
+    # Only this front end needs asyncio.
+    from microos._execution.portal.event_loop import run_beside_asyncio
 
-    import trio
-
-    from microos._execution.portal.event_loop import AsyncioFrontEnd
-
-    outcome = Future[int]()
-
-    def run_node(loop: asyncio.AbstractEventLoop) -> None:
-        try:
-            code = trio.run(serve, lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
-            outcome.set_result(code)
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    with asyncio.Runner() as runner:
-        loop = runner.get_loop()
+    def receiving_signals(loop: Any) -> AbstractContextManager[object]:
         # This only makes signals wake the loop. Its own handlers wouldn't run while it is blocked.
         for number in STOP_SIGNALS:
             loop.add_signal_handler(number, int)
-        with requests.from_signals():
-            threading.Thread(target=run_node, args=(loop,), name="microos", daemon=True).start()
-            return loop.run_until_complete(asyncio.wrap_future(outcome, loop=loop))
+        return requests.from_signals()
+
+    return run_beside_asyncio(serve, receiving_signals)
 
 
 class _WorkerPool(Supervisor):

@@ -21,6 +21,7 @@ import math
 from collections.abc import AsyncIterable, Callable, Mapping
 from functools import cached_property, wraps
 from inspect import iscoroutinefunction
+from traceback import TracebackException
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ from microos._base.codec import DECODE_ERRORS, encode, type_name
 from microos._base.exceptions import mark_as_request_error
 from microos._endpoints import types
 from microos._endpoints.protection import RateLimit, key_function
+from microos._telemetry.log_record import safe_excerpt
 from microos._values import UNTYPED, InvalidValueError, codec_of
 from microos._values.writer import Format
 from microos.discovery._record import is_internal
@@ -516,6 +518,20 @@ class Endpoint(TypedContract):
                 signature_mismatch=True,
             )
         )
+
+    def format_traceback(self, error: BaseException) -> str:
+        """Return the redacted traceback of an exception from the handler, of limited length."""
+        # Omit microos's own frames from the traceback, so that it starts at the handler.
+        frame = error.__traceback__
+        while frame is not None and frame.tb_frame.f_code is not self.handler.__code__:
+            frame = frame.tb_next
+        # `str(error)` runs application code that may itself raise, but `traceback` guards against
+        # that.
+        explained = TracebackException(type(error), error, frame or error.__traceback__)
+        # Shorten each part, so that a long message doesn't displace the frames. Then truncate from
+        # the front, to keep the innermost frame and the error itself.
+        parts = [safe_excerpt(part, limits.TRACEBACK_LENGTH // 2) for part in explained.format()]
+        return "".join(parts)[-limits.TRACEBACK_LENGTH :]
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         """Encode a result or stream item. Subclass instances are narrowed to the declared type.

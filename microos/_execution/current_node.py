@@ -28,6 +28,12 @@ os.register_at_fork(after_in_child=nodes.clear)
 lazy_nodes: WeakKeyDictionary[Any, Callable[[Any], Any]] = WeakKeyDictionary()
 """Maps each `blocking.lazy` node to the function that opens it."""
 
+lazy_substitutes: dict[str, Callable[[], Any]] = {}
+"""In a task's child process, returns the node that stands in for a lazy one, by service name.
+
+Opening the application's own node there would turn the child into another worker.
+"""
+
 
 def current_node() -> Any:
     """Return the node that is running the current handler, or else the process's only open node.

@@ -46,9 +46,10 @@ from microos.event._log import EventLog
 from microos.kv import _durable_machine as durable_machine
 from microos.raft.composite import CompositeMachine
 from microos.raft.entry import SnapshotMark
+from microos.task._audit import TaskAuditMachine
 from microos.task._machine import TaskMachine
 
-MACHINES = (config.NUMBER, accounts.NUMBER)
+MACHINES = (config.NUMBER, accounts.NUMBER, TaskAuditMachine.number)
 BUCKET_MACHINES = (durable_machine.KEYS_MACHINE, durable_machine.NAMES_MACHINE)
 EVENT_MACHINES = (machine.NUMBER, group_machine.NUMBER)
 

@@ -55,13 +55,16 @@ from microos.sync._ages import LeaseAges
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
 from microos.sync._machine import LockMachine
+from microos.task._assignments import AssignmentFeed
+from microos.task._audit import TaskAuditor
 from microos.task._cron_ticker import schedule_tasks
-from microos.task._delayed_events import DelayedEvents
+from microos.task._delayed_events import DelayedEventPublisher, DelayedEvents
 from microos.task._inspector import TaskInspector
-from microos.task._scheduler import TaskScheduler
+from microos.task._results import TaskResults
 from microos.task._store import TaskStore
 from microos.task._tasks import Tasks
-from microos.task._worker import TaskWorker
+from microos.task._timer import TaskTimer
+from microos.task._worker import ChildProcesses, TaskWorker
 from microos.trace._traces import TraceExporter, Traces
 
 
@@ -100,8 +103,10 @@ class Features:
     log_levels: LevelOverrides
     messages: MessageBus
     metric_reporter: MetricReporter
+    task_auditor: TaskAuditor
     task_inspector: TaskInspector
     task_store: TaskStore
+    task_worker: TaskWorker | None
 
 
 def build_features(
@@ -168,24 +173,31 @@ def build_features(
     if settings.ring.participate:
         StoreGateway(kernel, ring_store, durable_store).serve()
 
-    # Messages, events and tasks. A delayed event waits in the task store, and a task travels as an
-    # event to a consumer group, so the last two share the store and the groups.
-    messages = MessageBus(kernel, catalog, host.message_subscribers())
-    groups = GroupMachine()
-    task_store = TaskStore(kernel, groups)
-    origin = kernel.local.service or kernel.name
-    event_parts = EventParts(kernel, messages, groups, name=kernel.name, origin=origin)
-    events = Events(kernel, event_parts, DelayedEvents(kernel, task_store))
-    tasks = Tasks(kernel, task_store)
+    # Background tasks.
+    task_store = TaskStore(kernel)
     task_inspector = TaskInspector(task_store, locks, discovery)
+    task_auditor = TaskAuditor(kernel)
+    tasks = Tasks(task_store, TaskResults(task_store), task_inspector)
+    assignments = AssignmentFeed(task_store)
+    task_worker = None
+    if host.is_worker:
+        children = _child_processes(kernel, host, front_ends, middleware)
+        task_worker = TaskWorker(task_store, assignments, host.tasks(), children)
+        kernel.tasks.on_serving(task_worker.run)
+    if settings.task.schedules:
+        leader_tasks.add(schedule_tasks(task_inspector, host.schedules()))
     if not settings.client:
-        TaskScheduler(task_store, event_parts).register()
+        TaskTimer(task_store).register()
+
+    # Messages and events. A delayed event waits in the task store.
+    messages = MessageBus(kernel, catalog, host.message_subscribers())
+    origin = kernel.local.service or kernel.name
+    event_parts = EventParts(kernel, messages, GroupMachine(), name=kernel.name, origin=origin)
+    events = Events(kernel, event_parts, DelayedEvents(kernel, task_store))
     for declared, subscriber in host.event_subscribers():
         event_parts.add_consumer(declared, subscriber)
-    for declared, subscriber in host.task_functions():
-        worker = TaskWorker(task_store, event_parts.consumer_groups, declared, subscriber)
-        event_parts.consumer_groups.add(worker)
-    leader_tasks.add(schedule_tasks(task_inspector, host.schedules()))
+    if not settings.client:
+        kernel.tasks.on_start(DelayedEventPublisher(task_store, event_parts.writer).run)
 
     db = Databases(
         kernel,
@@ -262,6 +274,25 @@ def build_features(
         log_levels=log_levels,
         messages=messages,
         metric_reporter=metric_reporter,
+        task_auditor=task_auditor,
         task_inspector=task_inspector,
         task_store=task_store,
+        task_worker=task_worker,
     )
+
+
+def _child_processes(
+    kernel: Kernel,
+    host: ServiceHost,
+    front_ends: FrontEnds,
+    middleware: Sequence[Callable[..., Any]],
+) -> ChildProcesses | None:
+    """Return the pool for the node's `def` tasks, if it has any that run in child processes."""
+    if not any(task.uses_process for task in host.tasks()):
+        return None
+    # These load `multiprocessing` and `tblib`, which other nodes don't need.
+    from microos.task._importability import describe_application
+    from microos.task._process_pool import ProcessPool
+
+    application = describe_application(host.process_tasks(), middleware, front_ends.application)
+    return ProcessPool(kernel, application)

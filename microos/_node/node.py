@@ -418,8 +418,9 @@ class Node(NodeHandle):
         don't wait for a transfer.
 
         By the time this method returns, the node's durable subscribers have joined their consumer
-        groups, and the live publishers know its other subscribers, as for `subscribe`. A node with
-        a service account (`auth.client_id`) has also requested its first access token.
+        groups, it can be assigned tasks, and the live publishers know its other subscribers, as for
+        `subscribe`. A node with a service account (`auth.client_id`) has also requested its first
+        access token.
         Cancelling the wait has no side effects.
 
         Args:
@@ -434,15 +435,25 @@ class Node(NodeHandle):
         deadline = clock.now() + timeout
         await self._kernel.readiness.wait_ready(timeout)
         has_consumers = self._features.host.has_consumers
+        worker = self._features.task_worker
         if self._kernel.tasks.holds_application:
-            has_consumers = False  # The caller is a lifespan hook, which the consumers wait for.
+            # The caller is a lifespan hook, which the consumers and the worker wait for.
+            has_consumers = False
+            worker = None
         with clock.timeout_at(deadline):
+            if worker is not None:
+                await worker.has_registered.wait()
             if has_consumers:
                 await self._features.event_parts.consumer_groups.wait_joined()
             await self._kernel.readiness.has_data.wait()
             await self._features.auth_driver.own_token.has_tried.wait()
             if self._features.host.has_message_subscribers:
                 await self._features.messages.wait_handlers_known()
+        if worker is not None and not worker.has_registered.is_set():
+            raise NoQuorumError(
+                f"the node is not ready after {timeout:g} s: it has not registered as a worker for "
+                "its tasks; increase the timeout, or check the log for warnings"
+            )
         if has_consumers and (waiting := self._features.event_parts.consumer_groups.waiting()):
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "

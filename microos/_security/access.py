@@ -681,8 +681,6 @@ class Authorizer:
         """
         self.stream_checks: dict[Callable[[], None], None] = {}
         """Reauthorize the running streaming calls. Any thread may add and remove entries."""
-        self.own_tasks: set[str] = set()
-        """The names of the tasks that this process runs, whose events it may always read."""
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the rules or the mode change."""

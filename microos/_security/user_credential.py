@@ -72,7 +72,7 @@ class UserCredential:
         last_resort: bytes,
     ) -> None:
         self.runtime_directories = runtime_directories
-        self._data_dir = data_dir
+        self.data_dir = data_dir
         self._entropy = entropy
         self._last_resort = last_resort
         self._keys: list[bytes] = []
@@ -128,8 +128,8 @@ class UserCredential:
         return [each for each in self.runtime_directories if make_private(each)]
 
     def _usable_data_dir(self) -> list[Path]:
-        if self._data_dir is not None and _is_own_data_dir(self._data_dir):
-            return [self._data_dir]
+        if self.data_dir is not None and _is_own_data_dir(self.data_dir):
+            return [self.data_dir]
         return []
 
 

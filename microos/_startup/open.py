@@ -194,6 +194,7 @@ def opener(
     may_share: bool = True,
     member: str = "",
     member_dir: Path | None = None,
+    key_store: OpenKeyStore | None = None,
 ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
     """Validate the arguments of `open`, and return a function that opens the node.
 
@@ -201,6 +202,7 @@ def opener(
         may_share: Whether the application's other processes may share the node's directory.
         member: The node that a client without seeds joins. Defaults to MICROOS_NODE.
         member_dir: The data directory in which `member` was found.
+        key_store: Holds the credential of an untrusted client that has no data directory.
     """
     for service in services:
         if not isinstance(service, Service):
@@ -218,7 +220,6 @@ def opener(
         chosen = settings.replace(**given)
     was_networked = is_networked(settings or chosen)
     must_connect = False
-    key_store = None
     credential_dir = member_dir or chosen.data_dir  # A client's settings lose their `data_dir`.
     if chosen.client:
         must_connect = not chosen.seeds and chosen.join_token is None

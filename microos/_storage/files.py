@@ -43,7 +43,7 @@ TEMPORARY_SUFFIX = ".new"
 IDENTITY = "identity"
 QUARANTINE = "quarantine"
 SMALL_MAX = 4 * limits.MIB
-FORMAT = 2
+FORMAT = 3
 
 _HEAD = struct.Struct("<8sI")
 _CRC = struct.Struct("<I")

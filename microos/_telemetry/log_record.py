@@ -44,6 +44,8 @@ class LogRecord(msgspec.Struct, frozen=True):
     """The event name, in the form `source.what_happened`."""
     fields: dict[str, Any]
     """Values are limited to strings, numbers, booleans, None, and lists of those."""
+    exception: BaseException | None = None
+    """Becomes the `exc_info` of the `logging` record, from which error trackers report it."""
 
     def __str__(self) -> str:
         return " ".join(
@@ -61,6 +63,8 @@ def log_event(
     level: Literal["info", "warning", "error"],
     event: str,
     /,
+    *,
+    exc_info: BaseException | None = None,
     **fields: object,
 ) -> None:
     """Log a line by passing its record to a node's observer.
@@ -69,10 +73,11 @@ def log_event(
         observe: Receives the event's source and the record.
         level: The record's level.
         event: The event name, in the form `source.what_happened`.
+        exc_info: The application's exception, whose redacted text is the field `traceback`.
         fields: The values to log, in order. The node replaces the IDs of members with their names.
     """
     source = event.partition(".")[0]
-    observe(source, record(level, event, fields))
+    observe(source, LogRecord(level, event, record(level, event, fields).fields, exc_info))
 
 
 def kind_of(event: object) -> str:
@@ -111,9 +116,8 @@ class DiagnosticConverter:
             if len(self._names) < NAMES_MAX:
                 self._names[fields["node"]] = fields["name"]
             return found
-        return LogRecord(
-            found.level, found.event, {k: self._resolve_names(v) for k, v in fields.items()}
-        )
+        resolved = {name: self._resolve_names(value) for name, value in fields.items()}
+        return LogRecord(found.level, found.event, resolved, found.exception)
 
     def forget(self, node_id: str) -> None:
         """Discard the name of a node that has been removed from the member table."""

@@ -4,7 +4,7 @@ Nothing here reads a clock, so simulated code can use this module in place of `d
 """
 
 from datetime import UTC, datetime, timedelta, tzinfo
-from typing import TypeAlias
+from typing import TypeAlias, TypeGuard
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a `timedelta`."""
@@ -34,6 +34,10 @@ def to_unix_time(name: str, instant: Instant) -> float:
 
 def to_datetime(unix_time: float, zone: tzinfo = UTC) -> datetime:
     return datetime.fromtimestamp(unix_time, zone)
+
+
+def is_datetime(value: object) -> TypeGuard[datetime]:
+    return isinstance(value, datetime)
 
 
 def is_datetime_type(hint: object) -> bool:

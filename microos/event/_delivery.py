@@ -235,15 +235,10 @@ class ConsumerCore:
             progress.crashes,
         )
 
-    def revoke(self, partition: int, *, may_stall: bool = True) -> None:
-        """Stop delivering events from a partition, and release it once it is idle.
-
-        Args:
-            may_stall: If false, do nothing while the partition is busy and events start without
-                queueing, because its events would then wait for a running handler needlessly.
-        """
+    def revoke(self, partition: int) -> None:
+        """Stop delivering events from a partition, and release it once it is idle."""
         cursor = self._partitions.get(partition)
-        if cursor is not None and (may_stall or self._ready or not cursor.running):
+        if cursor is not None:
             self._revoked[partition] = cursor
             cursor.is_revoked = True
 

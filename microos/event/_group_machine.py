@@ -42,13 +42,12 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import SessionId, pack_position, registered_id
-from microos._security.access import ADMIN_READ, Authorizer, actor, current_client
+from microos._security.access import ADMIN_READ, Authorizer, current_client
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._record import PARTITIONS
 from microos.event._topic import (
-    TASK_PREFIX,
     check_patterns,
     rejecting_invalid_topics,
     require_joinable,
@@ -220,15 +219,6 @@ class DiscardDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=7):
     by: EventOperator
 
 
-class AuditTaskAction(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Record that an operator is about to change a task. Unlike tasks, every node holds this."""
-
-    group: _Name
-    action: Literal["cancel task", "retry task"]
-    task_id: Annotated[str, msgspec.Meta(max_length=limits.TASK_ID_LENGTH)]
-    by: EventOperator
-
-
 class BrokerFailure(msgspec.Struct, frozen=True, array_like=True):
     """A failing event in an `EventBroker`."""
 
@@ -257,7 +247,7 @@ class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The number of dead letters that a `DiscardDeadLetters` skipped."""
 
 
-OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters | AuditTaskAction
+OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters
 
 Command = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures | DeleteGroup | OperatorCommand
 
@@ -536,8 +526,6 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 return GroupCommandApplied(accepted=self._resolve_dead_letters(command, stamp))
             case DiscardDeadLetters() if command.group in self.groups:
                 return GroupCommandApplied(discarded=self._discard(command, stamp))
-            case AuditTaskAction(_, action, task_id):
-                self._audit(command, action, f"task {task_id}", stamp)
         return GroupCommandApplied()
 
     def _join(self, consumer: ConsumerId, body: JoinGroup, events: list[object]) -> None:
@@ -881,7 +869,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 with rejecting_invalid_topics():
                     check_patterns(command.patterns)
                 require_read(access, command.patterns)
-                require_joinable(access, command.group, command.patterns, command.service)
+                require_joinable(access, command.patterns)
                 access.require_own_name(resource, command.node)
                 if command.client_id != current_client() or not access.runs(command.service):
                     access.reject(resource, "the consumer is attributed to another node or service")
@@ -896,15 +884,6 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 self.authorize_deletion(command.group, access)
             case ResolveFailing() | ResolveDeadLetters() | DiscardDeadLetters():
                 super().authorize(command, access)  # A member must check the event's topic.
-            case AuditTaskAction(name, action, _, by):
-                access.require_scope(f"task.{action.split()[0]}", "microos:task:write")
-                access.require("task.write", name.removeprefix(TASK_PREFIX))
-                access.require_own_name(resource, by.node)
-                client = actor.get()
-                assert client is not None
-                is_own = by.actor in (access.actor(), client.source)
-                if not (is_own and name.startswith(TASK_PREFIX)):
-                    access.reject(resource, "its audit record names another author or no task")
 
     def authorize_deletion(self, name: str, access: Authorizer) -> None:
         """Raise `UnauthorizedError` unless the current actor may delete a group."""

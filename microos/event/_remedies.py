@@ -65,7 +65,6 @@ from microos.event._store import READ_WAIT, EventBroker, EventStore
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
-    TASK_PREFIX,
     check_topic,
     may_see,
     rejecting_invalid_topics,
@@ -83,7 +82,7 @@ FETCH_SIZE = 32
 _EVERYTHING = EventFilter(
     tuple(
         f"{prefix}**{suffix}"
-        for prefix in ("", PLATFORM_PREFIX, TASK_PREFIX)
+        for prefix in ("", PLATFORM_PREFIX)
         for suffix in ("", DEAD_LETTER_SUFFIX)
     )
 )
@@ -405,8 +404,6 @@ class EventFailures:
         found = await self._load(group, patterns, found, {})
         require_read(self._access, [found.stored_topic] if found.topic else patterns)
         if not found.is_dead:
-            if group.startswith(TASK_PREFIX):  # Skipping the event cancels its task.
-                require_write(self._access, group)
             command = ResolveFailing(group, position, request.action, by)
             return bool((await self._execute(command, timeout)).accepted)
         if request.action == "dead-letter":

@@ -59,7 +59,6 @@ from microos.event._follower import next_page
 from microos.event._group_machine import (
     Command,
     CommitOffsets,
-    DeleteGroup,
     FailedAttempt,
     GroupChanged,
     GroupCommandApplied,
@@ -101,12 +100,6 @@ After a crash, the events that were handled since the last commit are redelivere
 
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
-
-REDIS_POSITION_MIN = 1 << 61
-"""A lower bound of the positions that 0.3.0 derived from the timestamps of Redis stream entries.
-
-The built-in log would only get there after eight million cluster epochs.
-"""
 
 UNAVAILABLE_EVENTS_TIMEOUT = 60.0
 """Seconds that a consumer waits for unavailable events before skipping them."""
@@ -292,10 +285,6 @@ class LostMembership(NamedTuple):
 class GroupConsumer:
     """Drives a `ConsumerCore` for one durable handler on this node."""
 
-    _declared_with = "Service.on"
-    _runs_long = False
-    """Whether handlers may run for so long that a partition shouldn't stand still for them."""
-
     def __init__(
         self, groups: ConsumerGroups, declared: DurableSubscription, subscriber: MessageSubscriber
     ) -> None:
@@ -414,7 +403,6 @@ class GroupConsumer:
         core = self.core = ConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
-            parallel=declared.concurrency,
             may_isolate=self._may_isolate,
         )
         with trio.CancelScope() as scope:
@@ -450,7 +438,6 @@ class GroupConsumer:
         if start is None and all(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
             start = "latest"
         end = await self._store.end()
-        await self._discard_redis_offsets()
         after, platform_after = end if start == "latest" else 0, 0 if start else end
         service, local = self.declared.name.rpartition(".")[0], self._kernel.local
         client_id = local.node_id if local.is_untrusted else ""
@@ -474,22 +461,6 @@ class GroupConsumer:
         self._filter = group.event_filter()
         if joined.has_created:
             self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
-
-    async def _discard_redis_offsets(self) -> None:
-        """Delete the group if it last consumed from Redis, so that joining creates it again.
-
-        Its offsets lie beyond the end of the log, so it would skip every event and report no lag.
-
-        Raises:
-            ConflictError: If the sessions of its former consumers haven't expired yet.
-        """
-        name = self.declared.group
-        group = self._groups.machine.groups.get(name)
-        if group is None:
-            return
-        if any(each.progress.position >= REDIS_POSITION_MIN for each in group.partitions):
-            await self._kernel.log.execute(GroupMachine, DeleteGroup(name), timeout=TIMEOUT)
-            self._report_failure("", "discarded the group's offsets, which referred to Redis")
 
     async def _log_backlog(self, after: int, end: int) -> None:
         """Log a new group's backlog by counting its events between two positions."""
@@ -598,8 +569,7 @@ class GroupConsumer:
             core.assign(owned[number].progress, end)
         for number in core.partitions:
             if must_leave or (number in owned and owned[number].next is not None):
-                # This is repeated after every commit, and so whenever a handler has finished.
-                core.revoke(number, may_stall=must_leave or not self._runs_long)
+                core.revoke(number)
 
     async def _read(self, core: ConsumerCore, session: NodeSession, workers: TaskPool) -> None:
         give_up_at = inf
@@ -773,7 +743,7 @@ class GroupConsumer:
             )
             self._queued.add(stored.position)
             with self._clock.timeout_at(deadline) as self._attempts[stored.position]:
-                await self._call(incoming, stored.position)
+                await subscriber.handler(incoming)
                 return None
             if stored.position not in self._attempts:
                 return UnavailableError("the node stopped before the handler started")
@@ -783,8 +753,7 @@ class GroupConsumer:
                     "check for a blocked event loop or increase rpc.threads"
                 )
             raise UnavailableError(
-                f"{name} timed out and was cancelled; increase the timeout passed to "
-                f"`{self._declared_with}`"
+                f"{name} timed out and was cancelled; increase the timeout passed to `Service.on`"
             )
         except MicroosError as error:
             # Log the event ID here, because the separately logged traceback doesn't include it.
@@ -806,9 +775,6 @@ class GroupConsumer:
             "group": self.declared.group,
             "attempt": delivery.attempt,
         }
-
-    def _call(self, incoming: IncomingCall, position: int) -> Awaitable[object]:
-        return self._subscriber.handler(incoming)
 
     async def _store_dead_letter(self, letter: DeadLetter, session: NodeSession) -> bool:
         """Publish a dead letter, or return False if the partition's next owner must do so."""

@@ -7,8 +7,7 @@
 | `order.**` | `order` and every topic below it |
 
 A wildcard pattern matches platform topics only if it starts with `microos.`, and matches dead
-letter topics only if it ends with `.dlq`. The topics that deliver background tasks are matched only
-by patterns that start with `microos.task.`, and are covered by the rules for their tasks.
+letter topics only if it ends with `.dlq`.
 
 Access to a dead letter topic also requires the same access to its source topic, because it contains
 that topic's events and `Events.retry` republishes them there. Rules don't apply to platform topics,
@@ -28,9 +27,6 @@ from microos.errors import RejectedError, UnauthorizedError
 
 PLATFORM_PREFIX = "microos."
 """The prefix of platform topics, which are reserved for events published by microos itself."""
-
-TASK_PREFIX = "microos.task."
-"""Precedes a task's name to form the name of its topic and of its consumer group."""
 
 DEAD_LETTER_SUFFIX = ".dlq"
 """Appended to a topic to form the name of its dead letter topic."""
@@ -54,26 +50,11 @@ class DurableSubscription(msgspec.Struct, frozen=True):
     ordered: bool
     start: StartPosition | None
     """None means "latest" for platform topics and "earliest" for all others."""
-    concurrency: int = limits.EVENTS_RUNNING
 
 
 def is_broker_topic(topic: str) -> bool:
     """Return whether a topic, or all that a pattern matches, belongs in an `EventBroker`."""
     return not (topic.startswith(PLATFORM_PREFIX) or topic.endswith(DEAD_LETTER_SUFFIX))
-
-
-def check_task_name(name: str) -> None:
-    """Raise `ValueError` unless a task with this name can have a topic and a consumer group."""
-    if (
-        len(name) > limits.TASK_NAME_LENGTH
-        or "*" in name
-        or not all(name.split("."))
-        or name.endswith(DEAD_LETTER_SUFFIX)
-    ):
-        raise ValueError(
-            f"invalid task name {name!r}: expected at most {limits.TASK_NAME_LENGTH} characters "
-            f"without `*`, and not ending in {DEAD_LETTER_SUFFIX!r}; rename the function"
-        )
 
 
 def check_topic(topic: str) -> None:
@@ -133,7 +114,7 @@ def require_read(access: Authorizer, patterns: Sequence[str]) -> None:
     authorized individually.
     """
     for pattern in patterns:
-        if "*" not in pattern or _is_platform_pattern(pattern):
+        if "*" not in pattern or pattern.startswith(PLATFORM_PREFIX):
             _require_read(access, pattern)
 
 
@@ -149,8 +130,6 @@ def may_read(access: Authorizer, topic: str) -> bool:
 
 def may_see(access: Authorizer, topic: str) -> bool:
     """Like `may_read`, but for filtering a list, so no denial is recorded."""
-    if task := _task_of(topic):
-        return _runs_task(access, task) or access.may_see("task.read", task)
     return all(
         actor.get() is None or access.has_scope("event.search", _platform_scope(name))
         if name.startswith(PLATFORM_PREFIX)
@@ -164,39 +143,13 @@ def awaits_token(access: Authorizer) -> bool:
     return access.guards_data and access.has_account and access.own is None and not actor.get()
 
 
-def _task_of(topic: str) -> str:
-    """Return the name of the task whose events or dead letters a topic holds, if there is one."""
-    if not topic.startswith(TASK_PREFIX):
-        return ""
-    return [*_with_sources(topic)][-1].removeprefix(TASK_PREFIX)
-
-
-def _runs_task(access: Authorizer, task: str) -> bool:
-    if actor.get() is None:
-        return task in access.own_tasks
-    return access.runs(task.rpartition(".")[0])
-
-
-def require_joinable(access: Authorizer, group: str, patterns: Sequence[str], service: str) -> None:
-    """Deny an untrusted client another service's task, and any group if it may read no topic."""
-    resource = f"consumer group {group!r}"
-    if task := _task_of(group):
-        if (task.rpartition(".")[0], *patterns) != (service, group):
-            access.reject(resource, "it is reserved for the workers of that task")
-    elif not any(map(_is_platform_pattern, patterns)):
-        # `require_read` accepts wildcards and the service's own tasks from anyone.
-        access.require_any("event.read")
-
-
-def _is_platform_pattern(pattern: str) -> bool:
-    return pattern.startswith(PLATFORM_PREFIX) and not pattern.startswith(TASK_PREFIX)
+def require_joinable(access: Authorizer, patterns: Sequence[str]) -> None:
+    """Deny an untrusted client any consumer group if it may read no topic."""
+    if not any(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
+        access.require_any("event.read")  # `require_read` accepts wildcards from anyone.
 
 
 def _require_read(access: Authorizer, topic: str) -> None:
-    if task := _task_of(topic):
-        if not _runs_task(access, task):
-            access.require("task.read", task)
-        return
     for name in _with_sources(topic):
         if not name.startswith(PLATFORM_PREFIX):
             access.require("event.read", name)
@@ -211,9 +164,6 @@ def _platform_scope(topic: str) -> str:
 
 def require_write(access: Authorizer, topic: str) -> None:
     """Raise `UnauthorizedError` unless the caller may publish to a topic."""
-    if task := _task_of(topic):  # Only retrying a dead letter gets this far.
-        access.require("task.write", task)
-        return
     for name in _with_sources(topic):
         access.require("event.write", name)
 
@@ -239,8 +189,6 @@ def require_publishable(access: Authorizer, topic: str) -> None:
     """Raise `RejectedError` unless an untrusted client may publish to a topic."""
     with rejecting_invalid_topics():
         check_topic(topic)
-    if topic.startswith(TASK_PREFIX):
-        access.reject(f"event.write/{topic}", "it is internal to microos")
     require_write(access, topic)
 
 
@@ -261,7 +209,6 @@ def topic_matches(pattern: str, topic: str) -> bool:
     return (
         topic.startswith(before.rstrip("."))  # A cheap test that rules out most topics.
         and (not topic.startswith(PLATFORM_PREFIX) or pattern.startswith(PLATFORM_PREFIX))
-        and (not topic.startswith(TASK_PREFIX) or pattern.startswith(TASK_PREFIX))
         and (not topic.endswith(DEAD_LETTER_SUFFIX) or pattern.endswith(DEAD_LETTER_SUFFIX))
         and _match(pattern.split("."), topic.split("."))
     )

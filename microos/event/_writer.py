@@ -33,7 +33,6 @@ from microos.event._store import (
 )
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
-    TASK_PREFIX,
     is_broker_topic,
     require_write,
 )
@@ -143,8 +142,7 @@ class EventWriter:
                 for i, position in enumerate(published.positions):
                     record = records[len(positions)]
                     positions.append(position)
-                    is_task = record.topic.startswith(TASK_PREFIX)
-                    if not (i in repeated or is_task or original_id(record)):
+                    if not (i in repeated or original_id(record)):
                         fresh.append(record)
                 if fresh and not self._messages.is_prepared:
                     # The caller waits, rather than a task, because its process may exit next.

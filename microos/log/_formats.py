@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
+from microos._base.exceptions import redact_pydantic_input
 from microos._base.urls import redact_urls
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord, escape_for_terminal, safe_str
@@ -88,7 +89,12 @@ def to_logging_record(found: LogRecord) -> logging.LogRecord:
     traceback = fields.pop("traceback", None)
     message: Any = StructuredMessage(found.event, fields)
     record = logging.LogRecord(NODE_LOGGER, level_number(found.level), "", 0, message, (), None)
-    record.stack_info = traceback and traceback.rstrip()
+    if (error := found.exception) is None:
+        record.stack_info = traceback and traceback.rstrip()
+    else:
+        record.exc_info = (type(error), error, error.__traceback__)
+        # Formatters then use this text, from which the request's values have been removed.
+        record.exc_text = traceback and traceback.rstrip()
     return record
 
 
@@ -102,14 +108,14 @@ def snapshot_record(record: logging.LogRecord) -> logging.LogRecord:
         else:
             return record
     event = message_of(record)
-    fields = {key: _snapshot_value(value) for key, value in event.fields.items()}
+    fields = {key: snapshot_value(value) for key, value in event.fields.items()}
     # Copy the record manually, because the `copy` module doesn't work during interpreter shutdown.
     copied = object.__new__(logging.LogRecord)
     copied.__dict__ = {**record.__dict__, "msg": StructuredMessage(event.text, fields), "args": ()}
     return copied
 
 
-def _snapshot_value(value: Any) -> Any:
+def snapshot_value(value: Any) -> Any:
     if type(value) in IMMUTABLE:
         return value
     try:
@@ -193,7 +199,7 @@ class EcsFormatter(logging.Formatter):
             line[name] = _to_label(value)
         if record.exc_info and record.exc_info[0] is not None:
             line["error.type"] = record.exc_info[0].__name__
-            line["error.message"] = safe_str(record.exc_info[1])
+            line["error.message"] = redact_pydantic_input(safe_str(record.exc_info[1]))
         traces = tracebacks_of(record)
         if traces:
             line["error.stack_trace"] = safe_str("\n".join(traces))
@@ -207,7 +213,7 @@ def tracebacks_of(record: logging.LogRecord) -> list[str]:
     """Return a record's formatted traceback and stack, if it has them."""
     traces = []
     if record.exc_info and record.exc_info[0] is not None:
-        traces.append(_formatter.formatException(record.exc_info))
+        traces.append(record.exc_text or _formatter.formatException(record.exc_info))
     if record.stack_info:
         traces.append(record.stack_info)
     return traces

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from microos.event._delegated import GroupInfo
 from microos.event._lag import LAG_MAX
-from microos.event._topic import TASK_PREFIX
 from microos.monitor._findings import Finding, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 
@@ -31,7 +31,7 @@ def _check_failing_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_dead_letters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for group in snapshot.groups:
-        if group.dead_letters and not group.name.startswith(TASK_PREFIX):
+        if group.dead_letters:
             yield Finding(
                 "dead_letters",
                 "warning",
@@ -45,8 +45,6 @@ def _check_dead_letters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for group in snapshot.groups:
-        if group.name.startswith(TASK_PREFIX):
-            continue
         if group.lag and not group.consumers:
             yield Finding(
                 "consumer_lag",
@@ -61,7 +59,7 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         # Events that are being retried have a finding of their own, and would be the oldest.
         elif group.stuck:
             continue
-        elif group.oldest and is_falling_behind(group, snapshot):
+        elif group.oldest and _is_group_behind(group, snapshot):
             yield Finding(
                 "consumer_lag",
                 "warning",
@@ -76,22 +74,37 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
-def is_falling_behind(group: GroupInfo, snapshot: ClusterSnapshot) -> bool:
-    """Judge by age and trend, because the size of a harmless lag depends on the throughput."""
-    age = snapshot.time - group.oldest
-    if age < snapshot.thresholds.consumer_delay:
-        return False
+def _is_group_behind(group: GroupInfo, snapshot: ClusterSnapshot) -> bool:
     time, groups = snapshot.earlier_groups
     before = next((each for each in groups if each.name == group.name), None)
     if before is None and time:
         return False  # A new group starts with the retained events, and has no trend yet.
-    if before is None or not before.lag:
+    now = Backlog(snapshot.time, group.lag, group.oldest, is_capped=group.lag >= LAG_MAX)
+    earlier = None if before is None else Backlog(time, before.lag, before.oldest)
+    return is_falling_behind(now, earlier, snapshot.thresholds.consumer_delay)
+
+
+class Backlog(NamedTuple):
+    """The number of waiting events or tasks at a Unix time, and since when the oldest waits."""
+
+    time: float
+    size: int
+    oldest: float
+    is_capped: bool = False
+
+
+def is_falling_behind(now: Backlog, before: Backlog | None, harmless_age: float) -> bool:
+    """Judge by age and trend, because the size of a harmless backlog depends on the throughput."""
+    age = now.time - now.oldest
+    if age < harmless_age:
+        return False
+    if before is None or not before.size:
         return True
-    if group.lag < LAG_MAX:
-        progress = 1 - (group.lag + 1) / before.lag  # A single handled event isn't a trend.
-    else:  # The lag is capped, so a very large backlog shows its progress only in its age.
-        progress = 1 - age / max(time - before.oldest, 1e-3)
-    return progress < (snapshot.time - time) / CATCH_UP_TIME
+    if now.is_capped:  # A very large backlog shows its progress only in its age.
+        progress = 1 - age / max(before.time - before.oldest, 1e-3)
+    else:
+        progress = 1 - (now.size + 1) / before.size  # A single handled item isn't a trend.
+    return progress < (now.time - before.time) / CATCH_UP_TIME
 
 
 EVENT_RULES = (_check_failing_events, _check_dead_letters, _check_lag)

@@ -16,11 +16,11 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from microos.event._topic import TASK_PREFIX
 from microos.monitor._findings import Finding, format_names
 from microos.monitor._reachability import without_targets
 from microos.monitor._recent_calls import WINDOW_MIN
 from microos.monitor._snapshot import ClusterSnapshot
+from microos.task._record import service_of
 
 ROOT_CHECKS = ("no_leader", "service_down")
 """The checks whose consequences outlast them, because failed calls are counted over a window."""
@@ -72,7 +72,8 @@ def fold_consequences(findings: list[Finding], snapshot: ClusterSnapshot) -> Ite
     dead = [each.subject for each in findings if each.check == "node_down"]
     idle = [g.name for g in snapshot.groups if g.service in services and not g.consumers]
     explained = {("consumer_lag", name) for name in idle}
-    explained |= {("task_backlog", name.removeprefix(TASK_PREFIX)) for name in idle}
+    unserved = [each.name for each in snapshot.tasks.counts if not each.has_workers]
+    explained |= {("task_backlog", name) for name in unserved if service_of(name) in services}
     if any(node.owns_keys and node.name in dead for node in snapshot.nodes):
         explained.add(("under_replicated", ""))
     if not set(dead).isdisjoint(snapshot.own.voters):

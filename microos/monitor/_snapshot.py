@@ -17,7 +17,6 @@ from typing import Any, Literal
 
 import msgspec
 import trio
-from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.clock import Clock
@@ -31,7 +30,6 @@ from microos.discovery._discovery import Discovery
 from microos.errors import MicroosError
 from microos.event._delegated import GroupInfo
 from microos.event._parts import EventParts
-from microos.event._topic import TASK_PREFIX
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.kv._buckets import Buckets
 from microos.kv._durable import DurableUsage
@@ -119,8 +117,9 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """Whether automatic replacement is paused because too many replica owners failed together."""
     services: tuple[ServiceHealth, ...] = ()
     groups: tuple[GroupInfo, ...] = ()
-    """The lag of a task function's group counts its waiting tasks rather than its events."""
     tasks: TaskReading = TaskReading(0.0)
+    earlier_tasks: TaskReading = TaskReading(0.0)
+    """The tasks some seconds ago, to show trends. Its time is 0 if they weren't read."""
     unknown: dict[str, str] = {}
     """The error for each part of the snapshot that couldn't be read, keyed by its description."""
     has_tokens: bool = False
@@ -209,12 +208,8 @@ async def take_snapshot(
 
     async def current_groups() -> tuple[GroupInfo, ...]:
         # Hiding the groups whose topics the caller can't read would give a false all-clear.
-        groups, tasks = await node.events.all_groups(), TaskReading(0.0)
-        fields["groups"] = _with_task_backlogs(groups, tasks)
-        if kernel.log.has_leader:
-            tasks = fields["tasks"] = await node.task_inspector.summarize_all(timeout)
-        fields["groups"] = found = _with_task_backlogs(groups, tasks)
-        return found
+        groups = fields["groups"] = tuple(await node.events.all_groups())
+        return groups
 
     async def read_groups() -> None:
         groups = await current_groups()
@@ -225,6 +220,18 @@ async def take_snapshot(
             fields["earlier_groups"] = clock.wall(), groups
             await clock.sleep_until(clock.now() + timeout / 2)
             await current_groups()
+
+    async def read_tasks() -> None:
+        if not kernel.log.has_leader:
+            return
+        tasks = fields["tasks"] = await node.task_inspector.summarize_all(timeout)
+        overdue = started_at - kernel.settings.monitor.consumer_delay
+        if earlier is not None:
+            fields["earlier_tasks"] = earlier.tasks
+        elif any(each.queued and each.queued_since < overdue for each in tasks.counts):
+            fields["earlier_tasks"] = tasks
+            await clock.sleep_until(clock.now() + timeout / 2)
+            fields["tasks"] = await node.task_inspector.summarize_all(timeout)
 
     async def read_durable() -> None:
         if kernel.log.has_leader:
@@ -246,7 +253,8 @@ async def take_snapshot(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read, "the nodes", read_nodes)
         nursery.start_soon(read, "recent calls", read_calls)
-        nursery.start_soon(read, "the consumer groups and tasks", read_groups)
+        nursery.start_soon(read, "the consumer groups", read_groups)
+        nursery.start_soon(read, "the tasks", read_tasks)
         nursery.start_soon(read, "the durable buckets", read_durable)
         nursery.start_soon(read, "the health checks", read_checks)
 
@@ -299,22 +307,6 @@ async def take_snapshot(
         outages=outages,
         **fields,
     )
-
-
-def _with_task_backlogs(groups: list[GroupInfo], tasks: TaskReading) -> tuple[GroupInfo, ...]:
-    """Make waiting tasks the lag of their function's group, even if that doesn't exist yet."""
-    found = {
-        each.name: replace(each, lag=0) if each.name.startswith(TASK_PREFIX) else each
-        for each in groups
-    }
-    for each in tasks.counts:
-        if since := tasks.waiting_since.get(each.name):
-            name, service = TASK_PREFIX + each.name, each.name.rpartition(".")[0]
-            group = found.get(name) or GroupInfo(name, (name,), (), 0, 0, service=service)
-            # A task that an operator has retried was due long ago, but its event is new.
-            oldest = max(since, group.oldest)
-            found[name] = replace(group, lag=each.queued + each.retrying, oldest=oldest)
-    return tuple(found.values())
 
 
 def _node_snapshot(

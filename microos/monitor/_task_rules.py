@@ -1,67 +1,88 @@
-"""The health rules for background tasks and cron schedules.
-
-A task's consumer group only delivers it, so these rules judge the stored tasks instead. An event
-also counts as lag while its task is running, and a waiting task may have neither event nor group.
-"""
+"""The health rules for background tasks and cron schedules."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from microos._base import limits
-from microos.event._topic import TASK_PREFIX
-from microos.monitor._event_rules import is_falling_behind
+from microos.monitor._event_rules import Backlog, is_falling_behind
 from microos.monitor._findings import Finding, FindingLink, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
+from microos.task._summary import TaskCounts
+from microos.task._table import SHARE_OF_FREE_SPACE
 
 QUOTA_WARNING, QUOTA_CRITICAL = 0.9, 0.99
 
 OVERDUE_TIME = 60.0
 """Seconds by which a tick may be late, which covers the failover of a schedule's instance."""
 
+FORGOTTEN_WINDOW = 3600.0
+"""Seconds for which the loss of a task's ID is reported."""
+
 
 def _check_failed_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    """Retrying a task leaves its dead letter, and discarding the letter leaves the task."""
-    letters = {group.name: group.dead_letters for group in snapshot.groups}
     for each in snapshot.tasks.counts:
-        name, group = each.name, TASK_PREFIX + each.name
-        held = snapshot.tasks.held.get(name, 0)
-        if count := held or min(each.failed, letters.get(group, 0)):
-            cause = " because of a changed signature" if held else ""
-            remedy = (
-                "deploy a compatible function and `microos task retry ID`, or "
-                "`microos task cancel ID`"
-                if held
-                else f"`microos task retry ID`, or give up with `microos event discard {group}`"
-            )
+        if not each.failed:
+            continue
+        name = each.name
+        problem = f"{name} has {pluralize(each.failed, 'failed task')}"
+        if each.held:
+            problem += f", {each.held} because of a changed signature"
+        yield Finding(
+            "failed_tasks",
+            "warning",
+            "task",
+            name,
+            problem,
+            f"run `microos task list {name} --state failed` to see the errors, then "
+            f"`microos task bulk retry {name} failed` or `microos task bulk delete {name} failed`",
+        )
+
+
+def _check_overdue_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for each in snapshot.tasks.counts:
+        if each.overdue:
             yield Finding(
-                "failed_tasks",
+                "task_overdue",
                 "warning",
                 "task",
-                name,
-                f"{name} has {pluralize(count, 'failed task')}{cause}",
-                f"run `microos task list {name} --state failed` to see the errors, then {remedy}",
+                each.name,
+                f"{each.name} has {pluralize(each.overdue, 'task')} that can't be stopped after "
+                "exceeding the timeout",
+                f"`microos task list {each.name} --state running` names the workers; restart those "
+                "that hang, and run the function in a child process",
             )
 
 
 def _check_backlog(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    for group in snapshot.groups:
-        if not (group.name.startswith(TASK_PREFIX) and group.lag):
+    for each in snapshot.tasks.counts:
+        age = snapshot.tasks.now - each.queued_since
+        if not each.queued or age < snapshot.thresholds.consumer_delay:
             continue
-        name, age = group.name.removeprefix(TASK_PREFIX), snapshot.time - group.oldest
-        waiting = pluralize(group.lag, "waiting task")
-        if not group.consumers and age >= snapshot.thresholds.consumer_delay:
+        name = each.name
+        waiting = pluralize(each.queued, "waiting task")
+        if not each.has_workers:
             problem = f"{name} has {waiting}, but no running service declares it"
             advice = f"start one that does, or cancel the tasks in `microos task list {name}`"
-        elif group.consumers and not group.stuck and is_falling_behind(group, snapshot):
+        elif _is_function_behind(each, snapshot):
             problem = f"{name} has {waiting}, and the oldest has been due for {age:.0f} s"
             advice = (
-                f"check whether a task hangs on {format_names(group.consumers)}; if they are only "
-                "slow, start more instances or raise the task's `concurrency`"
+                "check whether a task in `microos task list --state running` hangs; if they are "
+                "only slow, start more workers, or raise `task.processes` or the function's limits"
             )
         else:
             continue
-        yield Finding("task_backlog", "warning", "task", name, problem, advice, group.oldest)
+        yield Finding("task_backlog", "warning", "task", name, problem, advice, each.queued_since)
+
+
+def _is_function_behind(counts: TaskCounts, snapshot: ClusterSnapshot) -> bool:
+    earlier = snapshot.earlier_tasks
+    before = None
+    for each in earlier.counts:
+        if each.name == counts.name:
+            before = Backlog(earlier.now, each.queued, each.queued_since)
+    now = Backlog(snapshot.tasks.now, counts.queued, counts.queued_since)
+    return is_falling_behind(now, before, snapshot.thresholds.consumer_delay)
 
 
 def _check_postponed(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -71,7 +92,7 @@ def _check_postponed(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "warning",
             "cluster",
             "",
-            "the event store rejects due tasks or delayed events of "
+            "the event store rejects the delayed events of "
             f"{format_names(snapshot.tasks.postponed)}",
             "`task.tasks_stalled` in `microos logs --level warning` gives the reason, such as a "
             "quota in `microos event retention`",
@@ -92,22 +113,61 @@ def _check_schedules(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "`task.cron_stalled` in `microos logs --level warning` gives the reason",
                 each.next_tick,
             )
+        ahead = each.last_tick - snapshot.tasks.now
+        if each.state == "active" and ahead > OVERDUE_TIME:
+            yield Finding(
+                "schedule_paused",
+                "warning",
+                "task",
+                each.name,
+                f"the schedule of {each.name} won't run for {ahead:.0f} s, because a clock that "
+                "was ahead has already caused those ticks",
+                "check the clocks of the voters; if a run can't wait, enqueue it yourself",
+            )
 
 
 def _check_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    used, quota = snapshot.tasks.size - snapshot.tasks.evictable_size, snapshot.tasks.quota
-    if used > QUOTA_WARNING * quota > 0:
+    """Compare the largest backlog with the size at which its function would be turned away."""
+    tasks = snapshot.tasks
+    left_by_others = tasks.quota - tasks.backlog_size + tasks.largest_size
+    if not tasks.largest_size:
+        return
+    share = max(1.0, left_by_others * SHARE_OF_FREE_SPACE / (SHARE_OF_FREE_SPACE + 1))
+    used = tasks.largest_size / share
+    if used > QUOTA_WARNING:
         yield Finding(
             "task_quota",
-            "critical" if used > QUOTA_CRITICAL * quota else "warning",
+            "critical" if used > QUOTA_CRITICAL else "warning",
             "cluster",
             "",
-            f"tasks and delayed events use {used / quota:.0%} of their quota of "
-            f"{quota / limits.MIB:.3g} MiB, beyond which enqueuing fails",
-            "add workers, cancel waiting tasks, or raise `task.quota` or lower `task.result_ttl` "
-            "on the voters",
+            f"the backlog of {tasks.largest or 'one function'} uses {min(used, 1):.0%} of its "
+            f"share of the task quota of {tasks.quota / limits.MIB:.3g} MiB, beyond which "
+            "enqueuing it fails",
+            "add workers, cancel waiting tasks, or raise `task.quota` on the voters",
             links=(FindingLink("Tasks", "#/tasks"),),
         )
 
 
-TASK_RULES = (_check_quota, _check_postponed, _check_schedules, _check_failed_tasks, _check_backlog)
+def _check_remembered_ids(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    if snapshot.tasks.forgot_ago < FORGOTTEN_WINDOW:
+        yield Finding(
+            "task_ids_forgotten",
+            "warning",
+            "cluster",
+            "",
+            f"the IDs of finished tasks are forgotten after {snapshot.tasks.forgotten_age:.0f} s, "
+            "so enqueuing one again after that runs its task twice",
+            "raise `task.remembered_ids` on the voters, or lower `task.result_ttl` if that is long "
+            "enough",
+        )
+
+
+TASK_RULES = (
+    _check_quota,
+    _check_remembered_ids,
+    _check_postponed,
+    _check_schedules,
+    _check_failed_tasks,
+    _check_overdue_tasks,
+    _check_backlog,
+)

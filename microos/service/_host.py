@@ -31,6 +31,7 @@ from microos.service._service import Service, service_records
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
 from microos.sync._leader_task import LeaderTasks
 from microos.task._cron import CronSchedule
+from microos.task._function import BoundTask, ProcessTasks, TaskEndpoint
 
 
 class ServiceHost:
@@ -96,7 +97,7 @@ class ServiceHost:
 
     @property
     def has_consumers(self) -> bool:
-        """Whether any service handles durable events or tasks."""
+        """Whether any service handles durable events."""
         return any(service._durable_subscribers for service in self.services)
 
     async def start(self) -> None:
@@ -180,11 +181,41 @@ class ServiceHost:
 
     def event_subscribers(self) -> list[tuple[DurableSubscription, MessageSubscriber]]:
         """Return the services' handlers for durable events."""
-        return self._durable_subscribers(is_task=False)
+        return [
+            (declared, self._subscriber(endpoint))
+            for service in self.services
+            for endpoint, declared in service._durable_subscribers
+        ]
 
-    def task_functions(self) -> list[tuple[DurableSubscription, MessageSubscriber]]:
+    @property
+    def is_worker(self) -> bool:
+        """Whether this node takes tasks from the queue, unlike a child process."""
+        return any(service._tasks and service._is_announced for service in self.services)
+
+    def tasks(self) -> list[BoundTask]:
         """Return the services' background tasks, including the scheduled ones."""
-        return self._durable_subscribers(is_task=True)
+        return [
+            BoundTask(endpoint, self._handlers[endpoint.name], self._uses_process(endpoint))
+            for service in self.services
+            for endpoint in service._tasks
+        ]
+
+    def process_tasks(self) -> list[ProcessTasks]:
+        """Return what a child process needs of each of the application's services."""
+        described: list[ProcessTasks] = []
+        for service in self.services:
+            if service._is_reserved:
+                continue
+            tasks = [each for each in service._tasks if self._uses_process(each)]
+            # A service without such tasks only lends its name, for config and access rules.
+            resources = service._resources if tasks else []
+            lifespans = [(resource._function, resource) for resource in resources]
+            described.append(ProcessTasks(service.name, service.version, tasks, lifespans))
+        return described
+
+    def _uses_process(self, endpoint: TaskEndpoint) -> bool:
+        executors = (endpoint.options.executor, self._kernel.settings.task.executor)
+        return not endpoint.is_async and "thread" not in executors
 
     def schedules(self) -> list[tuple[Endpoint, CronSchedule]]:
         """Return the services' cron schedules."""
@@ -198,16 +229,6 @@ class ServiceHost:
             for endpoint in service._endpoints.values()
             if is_async(endpoint.handler) and not service._is_reserved
         }
-
-    def _durable_subscribers(
-        self, *, is_task: bool
-    ) -> list[tuple[DurableSubscription, MessageSubscriber]]:
-        return [
-            (declared, self._subscriber(endpoint))
-            for service in self.services
-            for endpoint, declared in service._durable_subscribers
-            if endpoint.is_task == is_task
-        ]
 
     def _subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
         """Return the subscriber for a message or event handler. Calls never reach such handlers."""

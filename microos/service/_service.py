@@ -31,7 +31,6 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
-from microos._base.exceptions import mark_as_request_error
 from microos._base.types import Address
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
@@ -39,20 +38,18 @@ from microos._endpoints.remote import DECLARATION
 from microos._security.access import check_scope_name
 from microos._values.times import is_datetime_type
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
-from microos.errors import LimitError
 from microos.event._record import Event
 from microos.event._topic import (
     ATTEMPTS,
-    TASK_PREFIX,
     DurableSubscription,
     StartPosition,
     check_patterns,
-    check_task_name,
 )
 from microos.monitor._checks import HealthCheck
 from microos.service._current import Resource
 from microos.sync._leader_task import LeaderTask
 from microos.task._cron import CronSchedule
+from microos.task._function import TaskEndpoint, TaskExecutor, TaskOptions
 
 V = TypeVar("V")
 """The value that a lifespan hook yields."""
@@ -65,6 +62,13 @@ MESSAGE_TIMEOUT = 60.0
 
 TASK_TIMEOUT = 600.0
 """The default timeout for each attempt of a task, in seconds."""
+
+TASK_BACKOFF = (1.0, 60.0)
+"""The default first and longest delay between a task's attempts, in seconds."""
+
+TASK_CONCURRENCY = 64
+TASK_CRASHES = 3
+TASK_INTERRUPTIONS = 5
 
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, None] | None])
 """A message handler."""
@@ -102,22 +106,6 @@ class _SubscriberEndpoint(Endpoint):
         return b""
 
 
-class _TaskEndpoint(Endpoint):
-    """The endpoint for a background task, which only that task's events can reach."""
-
-    is_subscriber = is_task = True
-
-    def result(self, value: Any, *, is_json: bool = False) -> bytes:
-        data = super().result(value, is_json=is_json)
-        if len(data) > limits.TASK_VALUE_MAX:
-            message = (
-                f"{self.name} ran, but its result ({len(data)} bytes) exceeds the limit of "
-                f"{limits.TASK_VALUE_MAX} bytes; store the data and return its key instead"
-            )
-            raise mark_as_request_error(LimitError(message))
-        return data
-
-
 class Service:
     """A named group of RPC endpoints, message handlers, tasks, health checks and lifespan hooks.
 
@@ -152,6 +140,9 @@ class Service:
 
     _is_reserved = False
     """Whether this is one of microos's internal services."""
+
+    _is_announced = True
+    """False for the copy of a service that runs its tasks in a child process."""
 
     _is_protocol = False
     """Whether only microos itself may call the endpoints, whose handlers authorize the actor."""
@@ -477,18 +468,32 @@ class Service:
         function: None = None,
         /,
         *,
+        name: str | None = ...,
         attempts: int = ...,
         timeout: float = ...,
+        backoff: float | tuple[float, float] = ...,
         concurrency: int = ...,
+        global_concurrency: int | None = ...,
+        rate: float | None = ...,
+        max_crashes: int = ...,
+        max_interruptions: int = ...,
+        executor: TaskExecutor = ...,
     ) -> Callable[[H], H]: ...
     def task(
         self,
         function: Callable[..., Any] | None = None,
         /,
         *,
+        name: str | None = None,
         attempts: int = ATTEMPTS,
         timeout: float = TASK_TIMEOUT,
-        concurrency: int = limits.EVENTS_RUNNING,
+        backoff: float | tuple[float, float] = TASK_BACKOFF,
+        concurrency: int = TASK_CONCURRENCY,
+        global_concurrency: int | None = None,
+        rate: float | None = None,
+        max_crashes: int = TASK_CRASHES,
+        max_interruptions: int = TASK_INTERRUPTIONS,
+        executor: TaskExecutor = "process",
     ) -> Any:
         """Declare a background task. Use it as `@service.task` or `@service.task(...)`.
 
@@ -496,13 +501,29 @@ class Service:
         instance of the service runs it at least once, even across crashes, so make it idempotent.
 
         Args:
-            function: A function with annotated parameters and an annotated result. `def` functions
-                run in a worker thread. Raise `RejectedError` to fail without further attempts.
-            attempts: How many times to try the task before it fails and becomes a dead letter.
-                Retries back off exponentially from 1 to 60 seconds. Defaults to 20.
-            timeout: Seconds after which an attempt is cancelled, or `math.inf`. Defaults to 600.
+            function: A function with annotated parameters and an annotated result. Raise
+                `RejectedError` to fail without further attempts, or `microos.task.RetryLater` to
+                choose the delay before the next one.
+            name: Takes the place of the function's name, so that you can rename the function while
+                its tasks are waiting. Defaults to the function's name.
+            attempts: How many times the function may raise an exception or time out before the
+                task fails. Defaults to 20.
+            timeout: Seconds of running time after which an attempt is killed or cancelled, or
+                `math.inf`. Defaults to 600.
+            backoff: The seconds before a retry, either fixed or as a pair of the first and the
+                longest delay, between which they double. Each varies by 10%. Defaults to (1, 60).
             concurrency: The maximum number of these tasks that each instance runs concurrently.
-                Defaults to 64.
+                Child processes are also limited by the `task.processes` setting. Defaults to 64.
+            global_concurrency: The same limit for all instances combined. By default there is none.
+            rate: The maximum number of attempts that start per second, on all instances combined.
+                By default there is no limit.
+            max_crashes: How many times the process that runs the task may die before the task
+                fails. Defaults to 3.
+            max_interruptions: How many times the task may be interrupted by its worker's shutdown
+                or lost lease before it fails. Defaults to 5.
+            executor: Where a `def` function runs. With `"process"`, the default, it must be
+                importable. With `"thread"` it can be a closure, but can't be stopped, and a crash
+                takes the worker down. An `async def` function always runs on the event loop.
 
         Returns:
             The function itself, so you can still call it directly; or a decorator, if `function` is
@@ -514,28 +535,28 @@ class Service:
 
         Example:
             >>> mailer = microos.Service("mailer")
-            >>> @mailer.task(attempts=5, timeout=30.0, concurrency=10)
+            >>> @mailer.task(attempts=5, timeout=30.0, rate=10)
             ... async def send_mail(address: str) -> str:
             ...     return f"sent to {address}"
             >>> handle = await node.tasks.enqueue(send_mail, "ann@example.com")
             >>> await handle.result()
             'sent to ann@example.com'
         """
-        self._require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "attempts", attempts)
-        self._require_between_one_and(limits.TASK_CONCURRENCY_MAX, "concurrency", concurrency)
-        require_seconds("timeout", timeout)
+        options = TaskOptions(
+            name=name,
+            attempts=attempts,
+            timeout=timeout,
+            backoff=backoff,
+            concurrency=concurrency,
+            global_concurrency=global_concurrency,
+            rate=rate,
+            max_crashes=max_crashes,
+            max_interruptions=max_interruptions,
+            executor=executor,
+        )
 
         def declare(function: Callable[..., Any]) -> Callable[..., Any]:
-            endpoint = _TaskEndpoint(self.name, function, internal=True, timeout=timeout)
-            check_task_name(endpoint.name)
-            if endpoint.yields or endpoint.stream_index is not None:
-                raise TypeError(f"{endpoint.name}: a task cannot take or return a stream")
-            self._declare(endpoint)
-            topic = TASK_PREFIX + endpoint.name
-            self._durable[endpoint.function] = DurableSubscription(
-                endpoint.name, (topic,), topic, attempts, False, "earliest", concurrency
-            )
-            return function
+            return self._declare(TaskEndpoint(self.name, function, options))
 
         return declare if function is None else declare(function)
 
@@ -546,8 +567,13 @@ class Service:
         timezone: str = "UTC",
         overlap: Literal["skip", "allow"] = "skip",
         catch_up: float = inf,
+        name: str | None = None,
         attempts: int = ATTEMPTS,
         timeout: float = TASK_TIMEOUT,
+        backoff: float | tuple[float, float] = TASK_BACKOFF,
+        max_crashes: int = TASK_CRASHES,
+        max_interruptions: int = TASK_INTERRUPTIONS,
+        executor: TaskExecutor = "process",
     ) -> Callable[[H], H]:
         """Return a decorator that declares a task and enqueues it on a schedule.
 
@@ -564,8 +590,13 @@ class Service:
                 is the default, or `"allow"` both to run.
             catch_up: How many seconds late a tick may be enqueued, at least 10. After an outage,
                 only the last missed tick runs. By default it runs however late it is.
+            name: As for `task`. Defaults to the function's name.
             attempts: As for `task`. Defaults to 20.
             timeout: As for `task`. Defaults to 600 seconds.
+            backoff: As for `task`. Defaults to between 1 and 60 seconds.
+            max_crashes: As for `task`. Defaults to 3.
+            max_interruptions: As for `task`. Defaults to 5.
+            executor: As for `task`. Defaults to `"process"`.
 
         Raises:
             TypeError: If the function isn't a valid task, or has other parameters.
@@ -580,10 +611,21 @@ class Service:
             ...     print(f"closing the books at {tick}")
         """
         schedule = CronSchedule(self.name, expression, timezone, overlap, catch_up)
-        declare_task = self.task(attempts=attempts, timeout=timeout)
+        options = TaskOptions(
+            name=name,
+            attempts=attempts,
+            timeout=timeout,
+            backoff=backoff,
+            concurrency=TASK_CONCURRENCY,
+            global_concurrency=None,
+            rate=None,
+            max_crashes=max_crashes,
+            max_interruptions=max_interruptions,
+            executor=executor,
+        )
 
         def declare(function: H) -> H:
-            endpoint = _TaskEndpoint(self.name, function, internal=True, timeout=timeout)
+            endpoint = TaskEndpoint(self.name, function, options)
             kinds = [each.kind for each in endpoint.parameters]
             is_positional = all(
                 p.kind < p.KEYWORD_ONLY for p in signature(function).parameters.values()
@@ -593,7 +635,7 @@ class Service:
                     f"{endpoint.name}: a cron task takes no parameters, or only a positional one "
                     "for the tick (datetime)"
                 )
-            declare_task(function)
+            self._declare(endpoint)
             self._schedules.append((endpoint, schedule))
             return function
 
@@ -613,6 +655,11 @@ class Service:
     def _durable_subscribers(self) -> tuple[tuple[Endpoint, DurableSubscription], ...]:
         """The durable event handlers declared so far."""
         return tuple((self._endpoints[name], each) for name, each in self._durable.items())
+
+    @property
+    def _tasks(self) -> tuple[TaskEndpoint, ...]:
+        """The background tasks declared so far, including the scheduled ones."""
+        return tuple(each for each in self._endpoints.values() if isinstance(each, TaskEndpoint))
 
     @overload
     def check(self, function: C, /) -> C: ...
@@ -826,6 +873,17 @@ class Service:
         return f"<Service {self.name} {self.version}: {', '.join(self._endpoints)}>"
 
 
+def unannounced_service(
+    name: str, version: str, tasks: Iterable[TaskEndpoint], resources: Iterable[Resource[Any]]
+) -> Service:
+    """Return a service with which a child process can run some tasks, but offers nothing."""
+    service = Service(name, version=version)
+    service._is_announced = False
+    service._endpoints = {task.function: task for task in tasks}
+    service._resources = list(resources)
+    return service
+
+
 def declared_functions(services: Iterable[Service]) -> list[Callable[..., Any]]:
     """Return the handlers, health checks, leader tasks and lifespan hooks declared so far."""
     functions: list[Callable[..., Any]] = []
@@ -841,6 +899,8 @@ def service_records(services: Iterable[Service]) -> tuple[ServiceRecord, ...]:
     """Return the discovery records for these services, omitting internal endpoints."""
     records: list[ServiceRecord] = []
     for service in services:
+        if not service._is_announced:
+            continue
         listed = [endpoint for endpoint in service._endpoints.values() if not endpoint.internal]
         records.append(
             ServiceRecord(

@@ -26,7 +26,6 @@ middleware chain is composed once, when the node opens, and an empty chain adds 
 streaming endpoint, middleware runs until the stream ends.
 """
 
-import traceback
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
@@ -51,7 +50,7 @@ from microos._execution.portal.activity import activity_context
 from microos._execution.portal.proxy import Adapter, SameLoopAdapter
 from microos._execution.scheduler import Scheduler
 from microos._security.access import LEEWAY, Authorizer, Identity, TokenRecipient
-from microos._telemetry.log_record import describe_error, log_event, safe_excerpt
+from microos._telemetry.log_record import describe_error, log_event
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -239,15 +238,17 @@ def _bind(
     has_streams = endpoint.yields or endpoint.stream_index is not None
     needs_scope = endpoint.scope is not None
     adapter, is_coroutine = runner.adapter, is_async(endpoint.handler)
+    # The worker limits the number of tasks, so they neither wait for nor use up the calls' threads.
+    adapt = partial(adapter.adapt, is_handler=not endpoint.is_task)
     if endpoint.yields:
         send_all = _send_async_items if is_coroutine else _send_items
-        handler = adapter.adapt(partial(send_all, endpoint.invoke), has_streams=True)
+        handler = adapt(partial(send_all, endpoint.invoke), has_streams=True)
     else:
-        handler = adapter.adapt(endpoint.invoke, has_streams=has_streams)
+        handler = adapt(endpoint.invoke, has_streams=has_streams)
     # Fast path: without middleware or streams, decode the arguments, run the handler and encode the
     # result in a single hop to the application's thread.
-    serve = adapter.adapt(partial(_serve_async if is_coroutine else _serve, endpoint))
-    decode = adapter.adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
+    serve = adapt(partial(_serve_async if is_coroutine else _serve, endpoint))
+    decode = adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
     decode_keyed = adapter.adapt(partial(_keyed_async if is_coroutine else _keyed, endpoint))
     keyword_only = endpoint.keyword_only
 
@@ -612,33 +613,26 @@ class _ErrorBoundary(NamedTuple):
             return unwrapped
         failure = self.remote_error(called, error)
         failure.__cause__ = _microos_error_in(error) or error
+        failure.__context__ = error  # A task's worker takes the original exception from here.
         return failure
 
     def remote_error(self, called: Endpoint, error: Exception | SystemExit) -> RemoteError:
         """Log a handler's exception, and return a `RemoteError` with the same ID."""
         id, endpoint = self.entropy(ID_BYTES).hex(), called.name
         cause = unwrap_group(error)
-        # Omit microos's own frames from the traceback, so that it starts at the handler.
-        frame = error.__traceback__
-        while frame is not None and frame.tb_frame.f_code is not called.handler.__code__:
-            frame = frame.tb_next
-        # `str(error)` runs application code that may itself raise, but `traceback` guards against
-        # that.
-        explained = traceback.TracebackException(type(error), error, frame or error.__traceback__)
         text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
-        # Shorten each part, so that a long message doesn't displace the frames. Then truncate from
-        # the front, to keep the innermost frame and the error itself.
-        parts = [safe_excerpt(part, limits.TRACEBACK_LENGTH // 2) for part in explained.format()]
-        frames = "".join(parts)[-limits.TRACEBACK_LENGTH :]
-        log_event(
-            self.observe,
-            "error",
-            "service.handler_failed",
-            endpoint=endpoint,
-            id=id,
-            error=text,
-            traceback=frames,
-        )
+        frames = called.format_traceback(error)
+        if not called.is_task:  # Its worker logs the attempt, possibly in another process.
+            log_event(
+                self.observe,
+                "error",
+                "service.handler_failed",
+                endpoint=endpoint,
+                id=id,
+                error=text,
+                traceback=frames,
+                exc_info=cause,
+            )
         facts: dict[str, object] = {
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",
             "id": id,

@@ -1,6 +1,6 @@
 """Settings for background tasks."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
@@ -9,10 +9,16 @@ from microos._base.fields import Section
 from microos.settings._types import Seconds
 
 _TaskQuota = Annotated[int, Meta(ge=limits.KIB, le=limits.TASK_QUOTA_MAX)]
+_IdCount = Annotated[int, Meta(ge=0, le=limits.TASK_IDS_MAX)]
+_Processes = Annotated[int, Meta(ge=1, le=limits.TASK_CONCURRENCY_MAX)]
+_Positive = Annotated[int, Meta(ge=1)]
 
 
 class TaskSettings(Section, frozen=True, kw_only=True):
-    """Background tasks and delayed events. The Raft leader's settings apply to the whole cluster.
+    """Background tasks and delayed events.
+
+    The Raft leader's `quota`, `result_ttl` and `remembered_ids` apply to the whole cluster. The
+    other settings concern the worker on which they are set.
 
     Example:
         >>> settings = microos.Settings.lan(task={"result_ttl": 3600.0})
@@ -22,9 +28,34 @@ class TaskSettings(Section, frozen=True, kw_only=True):
 
     quota: _TaskQuota = limits.TASK_QUOTA
     """The combined quota in bytes for tasks, their results and delayed events, up to 128 MiB. Each
-    task incurs about 400 bytes of overhead in addition to its arguments or result. Set the same
-    quota on every node that can become a voter. Lowering it never removes a waiting task.
+    task incurs about 400 bytes of overhead in addition to its arguments and result. One function's
+    unfinished tasks may use 7/8 of what the others leave. Set the same quota on every node that can
+    become a voter. Lowering it never removes an unfinished task.
     """
 
     result_ttl: Seconds = limits.TASK_RESULT_TTL
     """Seconds for which a finished task keeps its status and result, and its ID stays taken."""
+
+    remembered_ids: _IdCount = limits.TASK_IDS
+    """How many finished tasks keep their ID and outcome after their details had to make room. Each
+    takes 25 bytes outside of the quota. As many generated IDs are remembered separately.
+    """
+
+    executor: Literal["process", "thread"] = "process"
+    """With `thread`, all `def` tasks run in threads of the worker, whatever they declare. Test
+    clusters set this, so that mocks work.
+    """
+
+    processes: _Processes | None = None
+    """The number of child processes in which this worker runs `def` tasks. By default, a machine's
+    workers divide its CPUs among themselves, and get at least one each.
+    """
+
+    max_tasks_per_child: _Positive = 10_000
+    """The number of attempts after which a child process is replaced."""
+
+    max_memory_per_child: _Positive = 1024 * limits.MIB
+    """The resident memory in bytes above which a child process is replaced after its attempt."""
+
+    schedules: bool = True
+    """Whether this node runs the cron schedules of its services. Test clusters don't by default."""

@@ -1,13 +1,34 @@
-"""Background tasks: durable, optionally delayed, and run at least once."""
+"""Background tasks: durable, optionally delayed, and run at least once.
+
+| Where | Modules |
+|---|---|
+| The application | `_tasks.py` enqueues, `_function.py` declares, `_current.py` serves a task |
+| Every node | `_store.py` submits and looks up, `_results.py` waits, `_inspector.py` lists |
+| The Raft log | `_machine.py`, with `_table.py`, `_worker_table.py` and `_dependencies.py` |
+| The leader | `_timer.py` reports the time, `_delayed_events.py` publishes |
+| A worker | `_worker.py` takes `_assignments.py`, and runs `_attempt.py` or `_process_pool.py` |
+"""
 
 from typing import TYPE_CHECKING
 
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos.task._record import TaskState, TaskStatus
+    from microos.task._current import CurrentTask, RetryLater, current_task
+    from microos.task._record import TaskAttempt, TaskDetails, TaskState, TaskStatus
     from microos.task._tasks import TaskEnqueuer, TaskHandle, Tasks
 
-__all__ = ["TaskEnqueuer", "TaskHandle", "TaskState", "TaskStatus", "Tasks"]
+__all__ = [
+    "CurrentTask",
+    "RetryLater",
+    "TaskAttempt",
+    "TaskDetails",
+    "TaskEnqueuer",
+    "TaskHandle",
+    "TaskState",
+    "TaskStatus",
+    "Tasks",
+    "current_task",
+]
 
 export_lazily(globals())

@@ -28,9 +28,10 @@ from microos._values.times import to_datetime
 from microos.errors import LimitError, UnavailableError, UncertainError
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 from microos.sync._lock import Lease
+from microos.task._commands import Verdict
 from microos.task._cron import CronExpression, CronSchedule
 from microos.task._inspector import TaskInspector
-from microos.task._machine import TaskMachine, Verdict
+from microos.task._machine import TaskMachine
 from microos.task._record import TIME_MAX
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
 
@@ -120,8 +121,8 @@ class _Ticker:
         verdict = await (self._commit(command) if tick is None else self._enqueue(command, tick))
         if verdict == "full":
             raise LimitError(
-                f"cannot run the schedule of {self._name}: `task.quota` is exhausted, the "
-                f"service already has {limits.SERVICE_SCHEDULES_MAX} schedules, or the cluster "
+                f"cannot run the schedule of {self._name}: its share of `task.quota` is used up, "
+                f"the service already has {limits.SERVICE_SCHEDULES_MAX} schedules, or the cluster "
                 f"has {limits.SCHEDULES_MAX}"
             )
         if missed and verdict != "ignored":

@@ -1,23 +1,45 @@
-"""Delayed events, which wait in the task store until the leader publishes them."""
+"""Delayed events, which wait in the task store until the leader publishes them.
+
+    publish(delay=...) ─▶ `DelayEvent` ─▶ due ─▶ the event log ─▶ `SettleDelayedEvents`
+
+No transaction spans the event log and the task state machine. A leader that fails between the last
+two steps therefore leaves its events in the store, and the next one publishes them again. The event
+store discards the duplicates by their ID. Kafka doesn't, so there they are published at least once.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 
 import msgspec
 
+from microos._base import limits
 from microos._base.codec import encode
 from microos._cluster.consensus.batches import in_batches
 from microos._cluster.kernel import Kernel
+from microos._telemetry.log_record import log_event
+from microos._telemetry.span_recorder import INTERNAL
 from microos._values.times import Duration, Instant
-from microos.errors import (
-    MicroosError,
-    UncertainError,
-)
-from microos.event._record import EventRecord
-from microos.task._machine import DelayEvent
+from microos.errors import MicroosError, OverloadedError, RejectedError, UncertainError
+from microos.event._record import EventRecord, decode_record
+from microos.event._writer import EventWriter
+from microos.task._commands import DelayEvent, SettleDelayedEvents
+from microos.task._machine import TaskMachine
+from microos.task._record import TaskRecord
 from microos.task._store import TaskStore
 from microos.task._submission import due_time, new_id, quota_error
+from microos.task._table import first_time, keys_until
+from microos.task._timer import RETRY_BACKOFF, TIMEOUT, RepeatedWarnings, sleep_until_changed
+
+REJECTED_DELAY = 5.0
+"""Seconds before the leader republishes events that were rejected, for example by a quota."""
+
+SHRINK_FACTOR = 8
+"""A rejected batch is followed by an attempt to publish this many times fewer events."""
+
+_Events = list[tuple[str, TaskRecord]]
+"""Delayed events with their keys."""
 
 
 class DelayedEvents:
@@ -32,7 +54,9 @@ class DelayedEvents:
 
     async def store(self, records: Sequence[EventRecord], due: float, timeout: float) -> list[str]:
         """Store events for the leader to publish at a Unix time, and return their IDs."""
-        topic, ids, operations = records[0].topic, [], []
+        topic = records[0].topic
+        ids: list[str] = []
+        operations: list[DelayEvent] = []
         with self._kernel.telemetry.recorder.span("publish", topic) as span:
             for record in records:
                 ids.append(record.id or new_id(self._kernel))
@@ -43,10 +67,10 @@ class DelayedEvents:
             stored = 0
             for part in in_batches(operations, lambda each: (each.record,)):
                 try:
-                    verdicts = await self._store.submit(part, timeout)
-                    if "full" in verdicts:
-                        stored += verdicts.index("full")
-                        raise quota_error(f"cannot delay an event on {topic!r}")
+                    result = await self._store.submit(part, timeout)
+                    if "full" in result.verdicts:
+                        stored += result.verdicts.index("full")
+                        raise quota_error(f"cannot delay an event on {topic!r}", result.largest)
                 except MicroosError as error:
                     if not stored:
                         raise
@@ -57,3 +81,75 @@ class DelayedEvents:
                     ) from error
                 stored += len(part)
         return ids
+
+
+class DelayedEventPublisher:
+    """Runs on every member, and publishes the events that are due while it is the Raft leader."""
+
+    def __init__(self, store: TaskStore, writer: EventWriter) -> None:
+        self._kernel = store.kernel
+        self._clock = store.kernel.runtime.clock
+        self._store = store
+        self._writer = writer
+        self._warnings = RepeatedWarnings(store)
+
+    async def run(self) -> None:
+        failures = 0
+        while True:
+            delay = inf
+            if self._kernel.log.leads():
+                delay = first_time(self._store.machine.tasks.delayed_events) - self._clock.wall()
+            if delay > 0:
+                await sleep_until_changed(self._store, delay)
+                continue
+            try:
+                with self._kernel.telemetry.recorder.span(INTERNAL, "task.schedule"):
+                    await self._publish_due()
+                failures = 0
+            except MicroosError as error:
+                if failures and self._kernel.log.leads():
+                    self._warn(error)
+                await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                failures += 1
+
+    async def _publish_due(self) -> None:
+        # A leader that is still replaying the log would publish old events again.
+        await self._kernel.log.barrier(timeout=TIMEOUT)
+        table = self._store.machine.tasks
+        keys = keys_until(table.delayed_events, self._clock.wall(), limits.EVENT_BATCH_SIZE)
+        due = ((key, table[key]) for key in keys)
+        batch = next(in_batches(due, lambda each: (each[1].payload,)), [])
+        published = await self._publish(batch)
+        retry_at = self._clock.wall() + REJECTED_DELAY
+        rejected = sorted(dict(batch).keys() - dict(published).keys())
+        command = SettleDelayedEvents(
+            published=tuple((key, event.serial) for key, event in published),
+            postponed=tuple((key, retry_at) for key in rejected),
+        )
+        await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)
+
+    async def _publish(self, events: _Events) -> _Events:
+        """Publish as many of the events as the store accepts, and return those."""
+        if not events:
+            return []
+        records = [decode_record(event.payload) for _, event in events]
+        topics = list(dict.fromkeys(record.topic for record in records))
+        try:
+            await self._writer.append(topics[0], records, TIMEOUT, is_relayed=True)
+            return events
+        except (RejectedError, OverloadedError) as error:
+            self._warn(error)
+        if len(topics) == 1:
+            # The batch as a whole may be larger than the topic's quota will ever allow.
+            count = max(1, len(events) // SHRINK_FACTOR) if len(events) > 1 else 0
+            return await self._publish(events[:count])
+        # One topic's quota must not hold back the others.
+        published: _Events = []
+        for topic in topics:
+            published += await self._publish([each for each in events if each[1].name == topic])
+        return published
+
+    def _warn(self, error: MicroosError) -> None:
+        if self._warnings.is_due("stalled"):
+            observe = self._kernel.runtime.observe
+            log_event(observe, "warning", "task.tasks_stalled", reason=str(error))

@@ -1,13 +1,14 @@
-"""Reads tasks and schedules for admin operations, health rules, cluster metrics and cron ticks.
+"""Lists tasks and schedules, for `Tasks`, admin operations, health rules, metrics and cron ticks.
 
 Only members hold the task state machine, so each read is a `MemberQuery`. Results leave out the
 tasks that the caller may not read.
 """
 
 import dataclasses
+from collections.abc import Callable, Iterable
 from functools import partial
 from heapq import nlargest
-from itertools import islice
+from math import inf
 from typing import Annotated, Literal, get_args
 
 import msgspec
@@ -22,10 +23,22 @@ from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError
 from microos.sync._machine import LockMachine
 from microos.sync._messages import LEADERS
-from microos.task._record import TaskId, TaskName, TaskRecord, TaskState, TaskStatus
+from microos.task._machine import require_runs
+from microos.task._record import (
+    Number,
+    TaskName,
+    TaskRecord,
+    TaskState,
+    TaskStatus,
+    id_of,
+    is_event_key,
+    service_of,
+    task_key,
+)
 from microos.task._schedules import ScheduleRecord
 from microos.task._store import TaskStore
 from microos.task._summary import ScheduleStatus, TaskCounts
+from microos.task._table import keys_until
 
 NAMES_MAX = 1000
 """The number of task functions that a summary covers, busiest first."""
@@ -33,10 +46,15 @@ NAMES_MAX = 1000
 SCAN_BATCH = 1000
 """The number of records that a listing examines before it lets other tasks run."""
 
+SELECTED_MAX = 20_000
+"""The number of tasks in one response to `SelectTasks`, which fit even with the longest IDs."""
+
 LISTED_ERROR_LENGTH = 200
 
 POSTPONED_HORIZON = 10.0
-"""Seconds within which the scheduler retries every task that it has postponed."""
+"""Seconds within which the leader retries every delayed event that it has postponed."""
+
+_Names = Annotated[frozenset[str], msgspec.Meta(max_length=NAMES_MAX)]
 
 
 class ReadSchedule(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -48,16 +66,31 @@ class SummarizeTasks(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class ListTasks(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    names: Annotated[frozenset[str], msgspec.Meta(max_length=NAMES_MAX)]
-    state: TaskState | None
+    """Return the status of the newest tasks."""
+
+    names: _Names
+    states: tuple[TaskState, ...]
     limit: Annotated[int, msgspec.Meta(ge=1, le=limits.TASKS_LISTED_MAX)]
 
 
-class ReadTask(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    id: TaskId
+class SelectTasks(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Return the oldest tasks within a range of serial numbers, for a bulk operation."""
+
+    names: _Names
+    states: tuple[TaskState, ...]
+    after: Number = 0
+    until: Number | None = None
+    """None in the first request, whose response says where the existing tasks end."""
 
 
-TaskQuestion = ReadSchedule | SummarizeTasks | ListTasks | ReadTask
+TaskQuestion = ReadSchedule | SummarizeTasks | ListTasks | SelectTasks
+
+
+class SelectedTask(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    id: str
+    name: str
+    state: TaskState
+    serial: int
 
 
 class TaskReading(msgspec.Struct, frozen=True, array_like=True):
@@ -66,19 +99,27 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     now: float
     """The Unix time on the member that responded."""
     schedule: ScheduleRecord | None = None
+    tasks: list[TaskStatus] = []
+    selected: list[SelectedTask] = []
+    last_serial: int = 0
+
+    # The summary.
     counts: list[TaskCounts] = []
     schedules: list[ScheduleStatus] = []
-    size: int = 0
     quota: int = 0
-    tasks: list[TaskStatus] = []
-    record: TaskRecord | None = None
-    evictable_size: int = 0
-    held: dict[str, int] = {}
-    """The number of tasks that failed because of a signature change, by function name."""
-    waiting_since: dict[str, float] = {}
-    """The Unix time at which the oldest queued or retrying task became due, by function name."""
+    size: int = 0
+    backlog_size: int = 0
+    largest: str = ""
+    """The function or topic with the largest backlog."""
+    largest_size: int = 0
     postponed: list[str] = []
-    """The functions and topics whose due events were rejected by the event store."""
+    """The topics whose due events were rejected by the event store."""
+    has_due: bool = False
+    """Whether a task or a delayed event is about to be released."""
+    forgot_ago: float = inf
+    """Seconds since an ID was last forgotten early."""
+    forgotten_age: float = 0.0
+    """How many seconds earlier that ID's task had finished."""
 
 
 _decode_question: Decoder[TaskQuestion] = Decoder(TaskQuestion)
@@ -109,51 +150,43 @@ class TaskInspector:
 
     async def read_schedule(self, name: str, timeout: float) -> TaskReading:
         """Read a schedule, preferably from the leader, whose clock also releases delayed tasks."""
-        deadline, leader = self._clock.now() + timeout, self.kernel.log.leader
-        return await self._queries.query(ReadSchedule(name), deadline, prefer=leader)
+        deadline = self._clock.now() + timeout
+        return await self._queries.query(
+            ReadSchedule(name), deadline, prefer=self.kernel.log.leader
+        )
 
     async def summarize(self, timeout: float) -> TaskReading:
-        return await self._ask(SummarizeTasks(), timeout)
+        return self._redact(await self.summarize_all(timeout))
 
     async def summarize_all(self, timeout: float) -> TaskReading:
         """Summarize for monitoring, where leaving out unreadable tasks would hide problems."""
         return await self._queries.query(SummarizeTasks(), self._clock.now() + timeout)
 
-    async def search(
-        self, name: str, state: TaskState | None, limit: int, timeout: float
-    ) -> list[TaskStatus]:
-        """Return the most recently enqueued tasks, optionally of one function or in one state."""
-        names = [name] if name else [each.name for each in (await self.summarize(timeout)).counts]
-        request = ListTasks(frozenset(names), state, limit)
+    async def names(self, name: str | None, timeout: float) -> frozenset[str]:
+        """Return `name` or, if it is None, all functions whose tasks the caller may read."""
+        if name is not None:
+            return frozenset([name])
+        return frozenset(each.name for each in (await self.summarize(timeout)).counts)
+
+    async def read(self, request: ListTasks | SelectTasks, timeout: float) -> TaskReading:
         self._authorize(request)
-        return (await self._ask(request, timeout)).tasks
-
-    async def read_task(self, id: str, timeout: float) -> TaskReading:
-        return await self._ask(ReadTask(id), timeout)
-
-    async def _ask(self, request: TaskQuestion, timeout: float) -> TaskReading:
-        return self._redact(await self._queries.query(request, self._clock.now() + timeout))
+        return await self._queries.query(request, self._clock.now() + timeout)
 
     def _authorize(self, request: TaskQuestion) -> None:
-        access = self.kernel.access
-        if isinstance(request, ListTasks):
+        if isinstance(request, ListTasks | SelectTasks):
             for name in sorted(request.names):
-                access.require("task.read", name)
-        elif isinstance(request, ReadSchedule) and not access.runs(_service_of(request.name)):
-            access.reject(f"schedule {request.name!r}", "only its own service may run it")
+                self.kernel.access.require("task.read", name)
+        elif isinstance(request, ReadSchedule):
+            require_runs(self.kernel.access, request.name)
 
     def _redact(self, reading: TaskReading) -> TaskReading:
-        access = self.kernel.access
-        if reading.record is not None:
-            access.require("task.read", reading.record.name)
-        may_see = partial(access.may_see, "task.read")
+        may_see = partial(self.kernel.access.may_see, "task.read")
         return replace(
             reading,
-            held={name: count for name, count in reading.held.items() if may_see(name)},
-            waiting_since={name: at for name, at in reading.waiting_since.items() if may_see(name)},
-            postponed=[name for name in reading.postponed if may_see(name)],
             counts=[each for each in reading.counts if may_see(each.name)],
-            schedules=[s for s in reading.schedules if may_see(s.name)],
+            schedules=[each for each in reading.schedules if may_see(each.name)],
+            largest=reading.largest if may_see(reading.largest) else "",
+            postponed=[name for name in reading.postponed if may_see(name)],
         )
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
@@ -164,58 +197,99 @@ class TaskInspector:
     # Request handlers, which run on nodes with a Raft log replica.
 
     async def _respond(self, request: TaskQuestion) -> TaskReading:
-        machine, now = self._machine, self._clock.wall()
+        now = self._clock.wall()
         match request:
             case ReadSchedule(name):
-                return TaskReading(now, schedule=machine.schedules.get(name))
-            case ReadTask(id):
-                task = machine.get(id)
-                return TaskReading(
-                    now, record=task, tasks=[self._store.status_of(id, task)] if task else []
-                )
+                return TaskReading(now, schedule=self._machine.schedules.get(name))
             case ListTasks():
-                return TaskReading(now, tasks=await self._scan(request))
-        schedules = [
-            self._schedule_status(name, stored)
-            for name, stored in sorted(machine.schedules.items())
-            if not stored.has_expired(now)
-        ]
-        counts, soon = self._count(), islice(machine.due(now + POSTPONED_HORIZON), SCAN_BATCH)
-        oldest = filter(None, (machine.oldest_awaiting(each.name) for each in counts))
+                return TaskReading(now, tasks=await self._list(request))
+            case SelectTasks():
+                return await self._select(request)
+            case SummarizeTasks():
+                return self._summarize(now)
+
+    def _summarize(self, now: float) -> TaskReading:
+        machine = self._machine
+        table = machine.tasks
+        soon = keys_until(table.delayed_events, now + POSTPONED_HORIZON, SCAN_BATCH)
+        events = [table[key] for key in soon]
+        has_due_event = any((event.due or 0.0) <= now for event in events)
+        largest = table.largest_backlog()
+        state = table.state
         return TaskReading(
             now,
-            counts=counts,
-            schedules=schedules,
-            size=machine.size,
-            quota=machine.quota,
-            evictable_size=machine.evictable_size,
-            held={each.name: held for each in counts if (held := machine.held[each.name])},
-            waiting_since={task.name: max(task.due, task.enqueued) for task in oldest},
-            postponed=sorted({task.name for _, task in soon if task.time > task.due}),
+            counts=self._count(),
+            schedules=[
+                self._schedule_status(name, stored)
+                for name, stored in sorted(machine.schedules.items())
+                if not stored.has_expired(now)
+            ],
+            quota=state.limits.quota,
+            size=table.size,
+            backlog_size=table.backlog_size,
+            largest=largest,
+            largest_size=table.backlogs[largest],
+            postponed=sorted({each.name for each in events if (each.due or 0.0) > each.enqueued}),
+            has_due=has_due_event or machine.next_due <= now or machine.has_unfinished_steps,
+            forgot_ago=self._store.uptime() - state.forgotten_at if state.forgotten else inf,
+            forgotten_age=state.forgotten_age,
         )
 
     def _count(self) -> list[TaskCounts]:
+        table = self._machine.tasks
         by_name: dict[str, dict[str, int]] = {}
-        for (name, state), count in self._machine.counts.items():
+        for (name, state), count in table.counts.items():
             by_name.setdefault(name, {})[state] = count
         busiest = nlargest(NAMES_MAX, by_name, key=lambda name: sum(by_name[name].values()))
-        has_workers = self._store.has_workers
-        return [TaskCounts(name, has_workers(name), **by_name[name]) for name in sorted(busiest)]
+        counts: list[TaskCounts] = []
+        for name in sorted(busiest):
+            each = TaskCounts(name, name in self._machine.workers.offers, **by_name[name])
+            if each.queued:
+                each.queued_since = table.queued_since(name)
+            counts.append(each)
+        return counts
 
-    async def _scan(self, request: ListTasks) -> list[TaskStatus]:
-        def matches(name: str, state: str) -> bool:
-            return name in request.names and request.state in (None, state)
+    async def _list(self, request: ListTasks) -> list[TaskStatus]:
+        newest_first = list(reversed(self._machine.tasks.state.records))
+        found = await self._scan(request, newest_first, request.limit, lambda task: True)
+        statuses = [self._store.status_of(id_of(key), task) for key, task in found]
+        return [
+            dataclasses.replace(status, error=status.error[:LISTED_ERROR_LENGTH])
+            for status in statuses
+        ]
 
-        total = sum(count for key, count in self._machine.counts.items() if matches(*key))
-        found: list[TaskStatus] = []
-        for number, id in enumerate(self._machine.newest_first(), 1):
-            if len(found) >= min(total, request.limit):
-                break
-            task = self._machine.get(id)
-            if task and not task.is_event and matches(task.name, task.state):
-                status = self._store.status_of(id, task)
-                error = status.error[:LISTED_ERROR_LENGTH]
-                found.append(dataclasses.replace(status, error=error))
+    async def _select(self, request: SelectTasks) -> TaskReading:
+        table = self._machine.tasks
+        oldest_first = list(table.state.records)
+        until = request.until
+        if until is None:
+            until = table[oldest_first[-1]].serial if oldest_first else 0
+        found = await self._scan(
+            request, oldest_first, SELECTED_MAX, lambda task: request.after < task.serial <= until
+        )
+        selected = [SelectedTask(id_of(key), t.name, t.state, t.serial) for key, t in found]
+        return TaskReading(self._clock.wall(), selected=selected, last_serial=until)
+
+    async def _scan(
+        self,
+        request: ListTasks | SelectTasks,
+        keys: Iterable[str],
+        limit: int,
+        is_wanted: Callable[[TaskRecord], bool],
+    ) -> list[tuple[str, TaskRecord]]:
+        """Return the first tasks that match a request, without their arguments and results."""
+        counts = self._machine.tasks.counts
+        if not any(counts[name, state] for name in request.names for state in request.states):
+            return []
+        found: list[tuple[str, TaskRecord]] = []
+        for number, key in enumerate(keys, 1):
+            task = None if is_event_key(key) else self._machine.tasks.get(key)
+            is_match = task and task.name in request.names and task.state in request.states
+            if task is not None and is_match and is_wanted(task):
+                task.payload = task.data = b""
+                found.append((key, task))
+                if len(found) == limit:
+                    break
             if not number % SCAN_BATCH:
                 await trio.lowlevel.checkpoint()
         return found
@@ -223,24 +297,21 @@ class TaskInspector:
     def _schedule_status(self, name: str, stored: ScheduleRecord) -> ScheduleStatus:
         state: Literal["active", "stopped", "removed"] = "active"
         if self._locks.owner(LEADERS, name) is None:
-            is_running = self._discovery.instances(_service_of(name))
+            is_running = self._discovery.instances(service_of(name))
             state = "removed" if is_running else "stopped"
-        run = self._machine.get(stored.last_run)
+        run = self._machine.tasks.recall(task_key(name, stored.last_run))
         return ScheduleStatus(
-            name,
-            stored.spec.expression,
-            stored.spec.timezone,
-            state,
-            stored.next_tick,
-            stored.last_run,
-            run.state if run else "",
-            stored.missed,
-            stored.overlapped,
+            name=name,
+            expression=stored.spec.expression,
+            timezone=stored.spec.timezone,
+            state=state,
+            next_tick=stored.next_tick,
+            last_tick=stored.cursor,
+            last_run=stored.last_run,
+            last_state=run.state if run else "",
+            missed=stored.missed,
+            overlapped=stored.overlapped,
         )
-
-
-def _service_of(name: str) -> str:
-    return name.rpartition(".")[0]
 
 
 def _metrics(summary: TaskReading) -> list[MetricFamily]:

@@ -1,589 +1,777 @@
-"""State machine 13: background tasks and delayed events, with their status and results.
+"""State machine 13: the task queue, which also stores cron schedules and delayed events.
 
-    enqueue ─▶ scheduled ─ published ─▶ queued ─ claim ─▶ running ─▶ succeeded
-                   ▲                      │                 │ ▲
-                   └──── event lost ──────┴──────────── retrying ─▶ failed
+    enqueue ─▶ blocked ─▶ scheduled ─▶ queued ─▶ running ─▶ succeeded
+                                         ▲          │  ├──▶ failed
+                                         └ retrying ◀  └──▶ cancelled
 
-This machine is the source of truth, and a task's event only delivers it. The leader may therefore
-publish a task any number of times (`_scheduler.py`): a worker claims the task before each attempt
-(`_worker.py`), and the claim rejects duplicates and cancelled tasks.
+The machine knows every task (`_table.py`) and every worker's free slots (`_worker_table.py`). It
+assigns a task while it applies the command that made the task runnable or freed a slot, so a lone
+task costs two commits. Workers learn of their assignments from a member (`_assignments.py`).
 
 Invariants:
 
-- A task keeps its arguments until it has succeeded or been cancelled, and only finished tasks are
-  ever removed.
-- A full quota evicts only the successful and cancelled tasks whose ID was generated, because nobody
-  relies on those for deduplication.
-- Command results contain no application data, because they are replicated to clients.
+- After each command, no queued task is left that a worker could start. A command that would cause
+  too much work leaves the rest to the leader's next `AdvanceTasks` (`_timer.py`).
+- A task is assigned again only after its attempt has been reported, handed back or has lost its
+  session. Only the attempt with the task's current fencing number can change it.
+- Only finished tasks are removed without being asked.
+- Only the leader's clock makes a task due. Rate limits and retention use `uptime` instead.
 
-Records and index entries are stored as `bytes`, which halves their size and hides them from the
-garbage collector.
+Models: the queues, limits and unique jobs of Oban and River, and RQ's `depends_on`.
 """
 
-from collections import Counter
 from collections.abc import Iterator
-from itertools import islice
+from heapq import heapify, heappop, heapreplace
 from math import inf
-from struct import Struct
-from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec.structs import replace
-from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.codec import encode_in_order
 from microos._base.types import SessionId, pack_position
-from microos._security.access import Authorizer
+from microos._security.access import Authorizer, current_client
+from microos.errors import RemoteProtocolError
 from microos.event._machine import EventMachine, PublishEvents
 from microos.event._record import decode_record
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
+from microos.task._commands import (
+    AdvanceTasks,
+    AttemptOutcome,
+    ChangeTask,
+    Command,
+    DelayEvent,
+    EnqueueTask,
+    FinishAttempt,
+    FunctionSpec,
+    PauseWorker,
+    RegisterWorker,
+    RescheduleTask,
+    SettleDelayedEvents,
+    TaskBatch,
+    TaskOperation,
+    TaskVerdicts,
+    UpdateAttempt,
+    Verdict,
+)
+from microos.task._dependencies import Dependencies, DependenciesState
 from microos.task._record import (
     FINISHED,
+    TIME_MAX,
+    WAITING,
     Number,
-    TaskId,
-    TaskName,
     TaskRecord,
+    TaskReference,
+    TaskState,
     UnixTime,
-    decode_task,
+    event_key,
+    id_of,
+    is_event_key,
+    service_of,
+    task_key,
 )
-from microos.task._schedules import AdvanceSchedule, ScheduleRecord
+from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord
+from microos.task._table import TaskTable, TaskTableState, first_time, key_of, keys_until
+from microos.task._worker_table import AssignedAttempt, WorkerTable, WorkerTableState
 
 NUMBER = 13
 
-RECORD_OVERHEAD = 250
-"""The bytes of memory that a task needs in addition to its ID and its encoded record."""
+STEPS_MAX = 1024
+"""The number of tasks that one command may release or expire, so that it can't block the loop."""
 
-EXPIRED_MAX = 1024
-"""The number of tasks that one command may expire, so that it can't block the event loop."""
+HISTORY_MAX = 32
+"""The number of attempts that a task lists, which covers the default budgets."""
 
-_Span = Annotated[bytes, msgspec.Meta(max_length=limits.EVENT_TRACE_CONTEXT_MAX)]
-_Value = Annotated[bytes, msgspec.Meta(max_length=limits.TASK_VALUE_MAX)]
-_prefix = Struct(">QQ")
-"""The start of an index entry: a time in microseconds or a position, and the serial number."""
+BRIEF_ERROR_LENGTH = 80
+"""How much of an error a waiting task keeps if its function has used up its share of the quota."""
 
-
-class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    id: TaskId
-    name: TaskName
-    arguments: _Value
-    time: UnixTime
-    due: UnixTime = 0.0
-    has_own_id: bool = True
-    span: _Span = b""
-
-
-class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    record: bytes
-    """An `EventRecord`, whose ID prevents a new leader from publishing it a second time."""
-    due: UnixTime
-    has_own_id: bool
-
-
-class CancelTask(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    id: TaskId
-    name: TaskName
-    time: UnixTime
-
-
-class RetryTask(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Schedule a failed task again."""
-
-    id: TaskId
-    name: TaskName
-
-
-class ClaimTask(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Ask whether to run the task that an event delivers."""
-
-    id: TaskId
-    name: TaskName
-    serial: Number
-    position: Number
-    attempt: Number
-    is_redrive: bool
-    """Whether the event is a dead letter that an operator has retried."""
-
-
-class ReportTask(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Record the outcome of an attempt, or that the worker has given up."""
-
-    id: TaskId
-    name: TaskName
-    serial: Number
-    position: Number
-    state: Literal["retrying", "succeeded", "failed", "cancelled"]
-    time: UnixTime
-    data: _Value
-    """The result if the task succeeded, and otherwise the error."""
-    is_held: bool = False
-
-
-TaskOperation = EnqueueTask | DelayEvent | CancelTask | RetryTask | ClaimTask | ReportTask
-
-Verdict = Literal["done", "ignored", "conflict", "full", "failed", "expired", "overlapped"]
-"""The outcome of an operation.
-
-A claim gets `failed` if only the task's dead letter is missing, and `expired` if it is for a dead
-letter that has outlived its task.
-"""
-
-
-class TaskBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Independent operations that share a log entry."""
-
-    operations: Annotated[
-        tuple[TaskOperation, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)
-    ]
-
-
-class AdvanceTasks(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The leader's command, which also expires tasks and replicates the leader's settings."""
-
-    now: UnixTime
-    quota: Number
-    result_ttl: UnixTime
-    published: tuple[tuple[str, Number, Number], ...] = ()
-    """The ID, serial number and event position of each task that has been published."""
-    postponed: tuple[tuple[str, UnixTime], ...] = ()
-    """The tasks whose events were rejected, and when to try again."""
-    lost: tuple[tuple[str, Number], ...] = ()
-    """The ID and position of each task whose event will never be delivered."""
-
-
-class TaskVerdicts(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    verdicts: tuple[Verdict, ...] = ()
+ISOLATE_AFTER = 2
+"""The number of workers that must die while running a task before it is isolated."""
 
 
 class TasksChanged(msgspec.Struct, frozen=True):
-    """A command was applied, which finished the tasks with these IDs."""
+    """A command was applied."""
 
     finished: tuple[str, ...]
+    """The keys of the tasks that it finished or deleted."""
+    workers: tuple[int, ...]
+    """The sessions of the workers that have something new to learn."""
 
 
 class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
     epoch: Number = 0
     serial: Number = 0
-    now: UnixTime = 0.0
-    quota: Number = limits.TASK_QUOTA
-    result_ttl: UnixTime = limits.TASK_RESULT_TTL
-    evicted: Number = 0
-    ids: list[str] = []
-    records: list[bytes] = []
+    wall_time: UnixTime = 0.0
+    log_time: int = 0
+    uptime: UnixTime = 0.0
+    tasks: TaskTableState = msgspec.field(default_factory=TaskTableState)
+    workers: WorkerTableState = msgspec.field(default_factory=WorkerTableState)
+    dependencies: DependenciesState = msgspec.field(default_factory=DependenciesState)
     schedules: dict[str, ScheduleRecord] = {}
 
 
-Command = TaskBatch | AdvanceTasks | AdvanceSchedule
-
-
 class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
-    """The replicated state machine that stores tasks and delayed events."""
+    """The replicated state machine that stores tasks and assigns them to workers."""
 
     number = NUMBER
     name = "tasks"
+    version = 2
 
     def __init__(self) -> None:
         self.load(_TaskSnapshot())
 
     def load(self, state: _TaskSnapshot) -> None:
-        self.epoch = state.epoch
-        """The cluster epoch of the last command."""
+        self._epoch = state.epoch
         self._serial = state.serial
-        self._now = state.now
-        """The Unix time of the leader's last command."""
-        self.quota = state.quota
-        self.result_ttl = state.result_ttl
-        self.evicted = state.evicted
-        """The number of finished tasks that were removed early, to make room."""
-        self.size = 0
-        """The number of bytes that count against the quota."""
-        self.evictable_size = 0
-        """The part of `size` that a full quota frees by evicting finished tasks."""
-        self.held: Counter[str] = Counter()
-        """The number of tasks by name that are kept because their arguments were rejected."""
-        self.counts: Counter[tuple[str, str]] = Counter()
-        """The number of tasks by name and state, excluding delayed events."""
+        """The last serial or fencing number that was handed out."""
+        self._wall_time = state.wall_time
+        """The Unix time that the last command carried."""
+        self._log_time = state.log_time
+        self.uptime = state.uptime
+        """Seconds of Raft log time up to the last command. Unlike a clock, this never jumps."""
+        self.tasks = TaskTable(state.tasks)
+        self.workers = WorkerTable(state.workers)
+        self.dependencies = Dependencies(state.dependencies)
         self.schedules = dict(state.schedules)
-        self._records: dict[str, bytes] = {}
-        self._scheduled: Any = SortedList()
-        self._delivering: dict[str, Any] = {}
-        """For each name, the queued and retrying tasks by position."""
-        self._running: dict[str, int] = {}
-        """The session of each running task."""
-        self._retained: Any = SortedList()
-        self._evictable: Any = SortedList()
+        # What the current command has changed.
         self._finished: list[str] = []
-        """The tasks that the current command has finished."""
-        for id, data in zip(state.ids, state.records, strict=False):
-            if id not in self._records:
-                self._records[id] = data
-                self._add_to_indexes(id, decode_task(data), data)
+        self._notified: dict[int, None] = {}
 
     def dump(self) -> _TaskSnapshot:
         return _TaskSnapshot(
-            self.epoch,
+            self._epoch,
             self._serial,
-            self._now,
-            self.quota,
-            self.result_ttl,
-            self.evicted,
-            list(self._records),
-            list(self._records.values()),
-            dict(self.schedules),
+            self._wall_time,
+            self._log_time,
+            self.uptime,
+            self.tasks.state,
+            self.workers.state,
+            self.dependencies.state,
+            self.schedules,
         )
+
+    def snapshot(self) -> bytes:
+        # The order of the dicts is part of the state, and the same on every replica.
+        return encode_in_order(self.dump())
 
     def authorize(self, command: Command, access: Authorizer) -> None:
         if isinstance(command, AdvanceSchedule):
-            if not access.runs(command.name.rpartition(".")[0]):
-                access.reject(f"schedule {command.name!r}", "only its own service may run it")
-            return None
-        if not (isinstance(command, TaskBatch) and command.operations):
-            return super().authorize(command, access)
-        for each in command.operations:
-            if isinstance(each, DelayEvent):
-                EventMachine().authorize(PublishEvents((each.record,)), access)
-            elif not isinstance(each, ClaimTask | ReportTask):
-                access.require("task.write", each.name)
-            elif not access.runs(each.name.rpartition(".")[0]):
-                access.reject(f"task {each.name!r}", "only its own service may run it")
+            require_runs(access, command.name)
+        elif isinstance(command, TaskBatch) and command.operations:
+            for operation in command.operations:
+                _authorize_operation(operation, access)
+        else:
+            super().authorize(command, access)
 
     # Commands.
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> TaskVerdicts:
+        self._begin(stamp)
+        verdicts: tuple[Verdict, ...] = ()
+        match command:
+            case TaskBatch():
+                self._wall_time = command.time
+                verdicts = tuple(self._apply_all(command.operations, session))
+            case AdvanceSchedule():
+                self._wall_time = command.cursor
+                verdicts = (self._advance_schedule(command),)
+            case AdvanceTasks():
+                self._wall_time = command.now
+                self._advance(command)
+            case SettleDelayedEvents():
+                self._settle_events(command)
+        events.append(self._conclude())
+        largest = self.tasks.largest_backlog() if "full" in verdicts else ""
+        return TaskVerdicts(verdicts, largest)
+
+    def on_sessions_ended(
+        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
+    ) -> tuple[object, ...]:
+        """Take back the tasks of the workers that have died or been cut off."""
+        workers = self.workers.state.workers
+        if not any(session in workers for session in sessions):
+            return ()
+        before = self.uptime
+        self._begin(stamp)
+        # No clock reading comes with the end of a session.
+        self._wall_time = min(self._wall_time + self.uptime - before, TIME_MAX - 1.0)
+        for session in sessions:
+            if session in workers:
+                self._lose_worker(session)
+        return (self._conclude(),)
+
+    def _begin(self, stamp: CommandStamp) -> None:
         self._serial = max(self._serial, pack_position(stamp.epoch, stamp.index))
-        if stamp.epoch != self.epoch:
-            # After a restore or a recovery, positions and sessions may refer to another history.
-            self.epoch = stamp.epoch
-            ids = [_id_of(entry) for index in self._delivering.values() for entry in index]
-            for id in sorted((*ids, *self._running)):
-                self._update(id, state="scheduled", time=0.0, session=0)
-        try:
-            if isinstance(command, TaskBatch):
-                return TaskVerdicts(tuple(self._apply_all(command.operations, session)))
-            if isinstance(command, AdvanceSchedule):
-                return TaskVerdicts((self._advance_schedule(command),))
-            self._advance(command)
-            return TaskVerdicts()
-        finally:
-            events.append(TasksChanged(tuple(self._finished)))
-            self._finished.clear()
+        if stamp.epoch == self._epoch:
+            elapsed = max(0, stamp.time - self._log_time) / 1e6
+            self.uptime = min(self.uptime + elapsed, TIME_MAX - 1.0)
+        else:
+            # After a restore or a recovery, the sessions may belong to another history.
+            self._epoch = stamp.epoch
+            for session in list(self.workers.state.workers):
+                self._lose_worker(session, AttemptOutcome("interrupted", "the data was restored"))
+        self._log_time = stamp.time
+
+    def _conclude(self) -> TasksChanged:
+        """Do whatever the command has made possible, and return what has changed."""
+        self._release_decided()
+        self._assign_all()
+        self.tasks.evict(self.uptime)
+        changed = TasksChanged(tuple(self._finished), tuple(self._notified))
+        self._finished.clear()
+        self._notified.clear()
+        return changed
+
+    def _next_serial(self) -> int:
+        self._serial += 1
+        return self._serial
 
     def _apply_all(
         self, operations: tuple[TaskOperation, ...], session: SessionId
     ) -> Iterator[Verdict]:
-        is_full = False
+        has_rejected_event = False
         for operation in operations:
+            if not isinstance(operation, DelayEvent):
+                yield self._apply(operation, session)
+                continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
-            is_event = isinstance(operation, DelayEvent)
-            verdict = "full" if is_event and is_full else self._apply(operation, session)
-            is_full |= is_event and verdict == "full"
+            verdict = "full" if has_rejected_event else self._delay_event(operation)
+            has_rejected_event = verdict == "full"
             yield verdict
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:
         match operation:
-            case EnqueueTask(id, name, arguments, time, due, has_own_id, span):
-                return self._add(id, TaskRecord(name, 0, arguments, span, time, due, has_own_id))
-            case DelayEvent(data, due, has_own_id):
-                event = decode_record(data)
-                record = TaskRecord(event.topic, 0, data, b"", 0.0, due, has_own_id, is_event=True)
-                return self._add(f"{event.topic}\0{event.id}", record)
-        task = self.get(operation.id)
-        if task is None or task.name != operation.name:
-            is_redrive = isinstance(operation, ClaimTask) and operation.is_redrive
-            return "expired" if is_redrive else "ignored"
-        match operation:
-            case CancelTask(id, _, time):
-                if not task.is_cancellable:
-                    return "done" if task.state == "cancelled" else "ignored"
-                self._finish(id, replace(task, state="cancelled", is_held=False), time)
-            case RetryTask(id) if task.state == "failed":
-                # The new serial number invalidates the task's dead letter.
-                self._serial += 1
-                self._update(
-                    id, state="scheduled", serial=self._serial, time=0.0, attempts=0, is_held=False
-                )
-            case ClaimTask() if operation.serial == task.serial:
-                return self._claim(task, operation, session)
-            case ReportTask() if operation.serial == task.serial:
-                return self._report(task, operation)
-            case _:
+            case EnqueueTask():
+                return self._enqueue(operation)
+            case FinishAttempt():
+                self._finish_attempt(operation)
+            case UpdateAttempt():
+                self._update_attempt(operation)
+            case ChangeTask():
+                return self._change(operation)
+            case RescheduleTask():
+                return self._reschedule(operation)
+            case RegisterWorker():
+                self.workers.register(session, operation)
+            case PauseWorker():
+                self._pause_worker(session, operation)
+        return "done"
+
+    # Enqueuing.
+
+    def _enqueue(self, request: EnqueueTask) -> Verdict:
+        key = task_key(request.name, request.id)
+        existing = self.tasks.recall(key)
+        if existing is not None and existing.state != "cancelled":
+            if existing.name != request.name:
+                return "conflict"
+            if not (request.replace and existing.state in WAITING):
                 return "ignored"
-        return "done"
-
-    def _add(self, id: str, task: TaskRecord) -> Verdict:
-        if (existing := self.get(id)) is not None:
-            return "ignored" if existing.name == task.name else "conflict"
-        self._serial += 1
-        task = replace(task, serial=self._serial, time=task.due)
-        if not self._make_room(_cost(id, encode(task))):
-            return "full"
-        self._store(id, task)
-        return "done"
-
-    def _claim(self, task: TaskRecord, claim: ClaimTask, session: SessionId) -> Verdict:
-        is_same_event = claim.position == task.position
-        if task.state == "failed" and is_same_event:
-            return "failed"
-        if not (
-            task.state in ("scheduled", "queued")
-            or (task.state in ("running", "retrying") and is_same_event)
-            or (task.state == "failed" and claim.is_redrive)
-        ):
-            return "ignored"
-        running = replace(
-            task,
-            state="running",
-            position=claim.position,
-            session=session,
-            attempts=claim.attempt,
-            is_held=False,
+        after: list[str] = []
+        for reference in request.after:
+            dependency = self._resolve(reference, request.name)
+            if dependency is None:
+                return "unknown_dependency"
+            after.append(dependency)
+        # A dependency must exist first, so a cycle needs a task that something already waits for.
+        if key in after or (after and key in self.dependencies.dependents):
+            return "cycle"
+        task = TaskRecord(
+            name=request.name,
+            payload=request.arguments,
+            span=request.span,
+            enqueued=self._wall_time,
+            due=request.due,
+            has_own_id=request.has_own_id,
+            priority=request.priority,
+            expires=request.expires,
+            after=tuple(after),
         )
-        self._store(claim.id, running)
-        return "done"
+        return self._admit(key, task)
 
-    def _report(self, task: TaskRecord, report: ReportTask) -> Verdict:
-        id, data = report.id, report.data
-        if task.state in FINISHED:
-            is_repeated = (task.state, task.position) == (report.state, report.position)
-            return "done" if is_repeated else "ignored"
-        if report.state == "succeeded":
-            fits = self._make_room(len(data) - len(task.payload))
-            task = replace(task, state="succeeded", result=data if fits else b"", error=b"")
-            self._finish(id, task, report.time)
-            return "done"
-        if report.position != task.position:
-            return "ignored"
-        # When a worker gives up, it only has the text of the error that it reported before.
-        if report.state == "retrying" or task.state != "retrying":
-            fits = self._make_room(len(data) - len(task.error))
-            task = replace(task, error=data if fits else b"", is_held=report.is_held)
-        if report.state == "retrying":
-            self._store(id, replace(task, state="retrying", session=0))
+    def _resolve(self, reference: TaskReference, dependent: str) -> str | None:
+        """Return a dependency's key. A bare ID is looked up in the dependent's service first."""
+        key = task_key(reference.name or dependent, reference.id)
+        if self.tasks.recall(key) is not None:
+            return key
+        others = [] if reference.name else self.tasks.keys_with_id(reference.id)
+        return others[0] if len(others) == 1 else None
+
+    def _admit(self, key: str, task: TaskRecord) -> Verdict:
+        """Store a new, replaced or retried task, if its function has room for it."""
+        task.serial = self._next_serial()
+        if not self.tasks.has_room(key, task):
+            return "full"
+        self.dependencies.unblock(key)
+        unmet: list[str] = []
+        problem = ""
+        for dependency in task.after:
+            found = self.tasks.recall(dependency)
+            if found is None or found.state != "succeeded":
+                unmet.append(dependency)
+            if found is None or found.state in ("failed", "cancelled"):
+                problem = _dependency_problem(dependency, found.state if found else None)
+        task.after = tuple(unmet)
+        if problem:
+            self._finish(key, task, "failed", problem, "dependency")
+        elif unmet:
+            task.state = "blocked"
+            self.dependencies.block(key, unmet)
+            self.tasks.put(key, task)
         else:
-            is_held = task.is_held and report.state == "failed"
-            self._finish(id, replace(task, state=report.state, is_held=is_held), report.time)
+            self._schedule(key, task)
         return "done"
 
-    def _finish(self, id: str, task: TaskRecord, time: float) -> None:
-        if task.state != "failed":
-            task = replace(task, payload=b"", span=b"")
-        # A worker whose clock is behind must not shorten the time for which the task is retained.
-        self._store(id, replace(task, time=max(time, self._now), session=0))
-        self._finished.append(id)
+    def _schedule(self, key: str, task: TaskRecord) -> None:
+        task.state = "queued" if task.due is None else "scheduled"
+        self.tasks.put(key, task)
+
+    def _release_decided(self) -> None:
+        """Schedule or fail the blocked tasks whose dependencies have finished."""
+        decided = self.dependencies.state.decided
+        for _ in range(STEPS_MAX):
+            if not decided:
+                return
+            key, problem = next(iter(decided.items()))
+            task = self.tasks[key]
+            if problem:
+                self._finish(key, task, "failed", problem, "dependency")
+                continue
+            task.after = self.dependencies.unblock(key)
+            if task.due is None:
+                self._queue_now(key, task)
+            else:
+                self._schedule(key, task)
+
+    def _queue_now(self, key: str, task: TaskRecord) -> None:
+        """Queue a task behind those that are already waiting for a worker."""
+        task.due = self._wall_time
+        task.state = "queued"
+        self.tasks.put(key, task)
+
+    # Changes by applications and operators.
+
+    def _change(self, request: ChangeTask) -> Verdict:
+        key = task_key(request.name, request.id)
+        task = self.tasks.recall(key)
+        # Only the name in the command has been authorized.
+        if task is None or task.name != request.name:
+            return "ignored"
+        if request.if_state not in (None, task.state):
+            return "ignored"
+        if request.action == "retry":
+            return self._retry(key, task)
+        if task.state not in FINISHED:
+            self._cancel(key, task)
+        if request.action == "delete":
+            self.tasks.remove(key)
+            return "done"
+        return "done" if task.state == "cancelled" else "ignored"
+
+    def _cancel(self, key: str, task: TaskRecord) -> None:
+        if task.state == "running":
+            attempt = self.workers.attempt(task.fence)
+            assert attempt is not None
+            attempt.is_cancelled = True
+            self._notified[self.workers.sessions[task.fence]] = None
+            self._add_to_history(task, "cancelled", "")
+        self._finish(key, task, "cancelled", "", "cancelled")
+
+    def _retry(self, key: str, task: TaskRecord) -> Verdict:
+        if task.state not in ("failed", "cancelled") or self.tasks.get(key) is None:
+            return "ignored"
+        fresh = TaskRecord(
+            name=task.name,
+            payload=task.payload,
+            span=task.span,
+            enqueued=self._wall_time,
+            has_own_id=task.has_own_id,
+            priority=task.priority,
+            after=task.after,
+            attempts=task.attempts,
+            history=task.history,
+        )
+        return self._admit(key, fresh)
+
+    def _reschedule(self, request: RescheduleTask) -> Verdict:
+        key = task_key(request.name, request.id)
+        task = self.tasks.get(key)
+        if task is None or task.name != request.name or task.state not in WAITING:
+            return "ignored"
+        task.due = request.due
+        if task.state == "blocked":
+            self.tasks.put(key, task)
+        elif task.due is None:
+            self._queue_now(key, task)
+        else:
+            self._schedule(key, task)
+        return "done"
+
+    # Assignment.
+
+    def _assign_all(self) -> None:
+        """Assign tasks until none can start. Functions take turns, one task at a time."""
+        turns = self.workers.state.turns
+        waiting = {name for name, _ in self.tasks.queues if name in self.workers.offers}
+        order = [(turns[name].last_fence, name) for name in sorted(waiting)]
+        heapify(order)
+        while order:
+            _, name = order[0]
+            if self._assign_next(name):
+                heapreplace(order, (turns[name].last_fence, name))
+            else:
+                heappop(order)
+
+    def _assign_next(self, name: str) -> bool:
+        if self.workers.allowed_at(name) > self.uptime:
+            return False
+        for is_isolated in (True, False):
+            queue = self.tasks.queues.get((name, is_isolated))
+            if queue is None:
+                continue
+            session = self.workers.choose(name, is_isolated=is_isolated)
+            if session is not None:
+                self._assign(key_of(queue[0]), session)
+                return True
+        return False
+
+    def _assign(self, key: str, session: int) -> None:
+        task = self.tasks[key]
+        task.state = "running"
+        task.fence = self._next_serial()
+        task.attempts += 1
+        task.worker = self.workers.state.workers[session].registration.node_name
+        task.started = self._wall_time
+        task.progress = None
+        task.progress_message = ""
+        self.tasks.put(key, task)
+        function = self.workers.offers[task.name][session]
+        attempt = AssignedAttempt(key, function, task.is_isolated)
+        self.workers.assign(session, task.fence, attempt, self.uptime)
+        self._notified[session] = None
+
+    # Workers and their attempts.
+
+    def _pause_worker(self, session: int, request: PauseWorker) -> None:
+        worker = self.workers.state.workers.get(session)
+        if worker is None or worker.registration.generation != request.generation:
+            return
+        self.workers.pause(session)
+        for fence in [fence for fence in worker.attempts if fence > request.accepted]:
+            self._end_attempt(fence, AttemptOutcome("unstarted"))
+
+    def _lose_worker(self, session: int, outcome: AttemptOutcome | None = None) -> None:
+        worker = self.workers.state.workers[session]
+        for fence, attempt in list(worker.attempts.items()):
+            # A task can only have killed the worker if it ran in the worker's own process.
+            is_innocent = worker.is_paused or attempt.function.uses_process
+            problem = f"the worker {worker.registration.node_name} exited or lost its lease"
+            presumed = AttemptOutcome("interrupted" if is_innocent else "crashed", problem)
+            self._end_attempt(fence, outcome or presumed)
+        self.workers.remove(session)
+        self._notified[session] = None
+
+    def _finish_attempt(self, report: FinishAttempt) -> None:
+        key = task_key(report.name, report.id)
+        attempt = self.workers.attempt(report.fence)
+        if attempt is not None:
+            if (attempt.key, attempt.function.name) == (key, report.name):
+                self._end_attempt(report.fence, report.outcome)
+            return
+        # The worker has lost its session. Its success counts unless a new attempt has started.
+        task = self.tasks.get(key)
+        if task is None or (task.name, task.fence) != (report.name, report.fence):
+            return
+        if task.fence and task.state in WAITING and report.outcome.kind == "succeeded":
+            self._succeed(key, task, report.outcome)
+
+    def _end_attempt(self, fence: int, outcome: AttemptOutcome) -> None:
+        """Free an attempt's slot, and decide what becomes of its task."""
+        attempt = self.workers.attempt(fence)
+        assert attempt is not None
+        self.workers.release(fence)
+        if attempt.is_cancelled:
+            return  # By now, the key may belong to a new task.
+        key = attempt.key
+        task = self.tasks[key]
+        task.is_overdue = False
+        match outcome.kind:
+            case "succeeded":
+                self._succeed(key, task, outcome)
+            case "unstarted":
+                _undo_start(task)
+                task.error = outcome.error or task.error
+                self._wait_again(key, task, outcome)
+            case "expired":
+                _undo_start(task)
+                self._expire(key, task)
+            case _:
+                self._record_failure(key, task, attempt.function, outcome)
+
+    def _succeed(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
+        self._add_to_history(task, "succeeded", outcome.error)
+        task.data = outcome.data
+        task.traceback = outcome.traceback or task.traceback
+        self._finish(key, task, "succeeded", outcome.error, "dropped")
+
+    def _record_failure(
+        self, key: str, task: TaskRecord, function: FunctionSpec, outcome: AttemptOutcome
+    ) -> None:
+        """Charge an attempt to the budget for its kind, and fail the task if that is used up."""
+        task.error = outcome.error
+        task.traceback = outcome.traceback or task.traceback
+        if outcome.kind == "crashed":
+            task.crashes += 1
+            task.is_isolated = task.crashes >= ISOLATE_AFTER and not function.uses_process
+            reason = "crashed"
+            is_final = task.crashes >= function.max_crashes
+            explanation = (
+                f"it crashed {task.crashes} times, which is its `max_crashes`; the last time, "
+                f"{outcome.error}"
+            )
+        elif outcome.kind == "interrupted":
+            task.interruptions += 1
+            reason = "interrupted"
+            is_final = task.interruptions >= function.max_interruptions
+            explanation = (
+                f"it was interrupted {task.interruptions} times, which is its "
+                "`max_interruptions`; run it on workers that are restarted less often, split it "
+                f"up, or raise `shutdown.grace_period`; the last time, {outcome.error}"
+            )
+        else:
+            task.failures += 1
+            reason = "failed"
+            is_final = outcome.kind != "failed" or task.failures >= function.attempts
+            explanation = outcome.error
+        self._add_to_history(task, reason, outcome.error)
+        if not is_final:
+            self._wait_again(key, task, outcome)
+            return
+        task.is_held = outcome.kind == "mismatched"
+        if reason == "failed":
+            task.data = outcome.data
+        self._finish(key, task, "failed", explanation, reason)
+
+    def _wait_again(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
+        if outcome.retry_at is None:
+            task.state = "queued"  # It keeps its place in the queue.
+        else:
+            task.state = "retrying"
+            task.due = outcome.retry_at
+        if not self.tasks.has_room(key, task):
+            # An outage can make a whole backlog fail, whose errors must not outgrow the quota.
+            task.error = task.error[:BRIEF_ERROR_LENGTH]
+            task.traceback = ""
+            task.history = ()
+        self.tasks.put(key, task)
+
+    def _add_to_history(self, task: TaskRecord, outcome: str, error: str) -> None:
+        attempt = (task.attempts, task.worker, task.started or 0.0, self._wall_time, outcome, error)
+        task.history = (*task.history, attempt)[-HISTORY_MAX:]
+
+    def _update_attempt(self, update: UpdateAttempt) -> None:
+        key = task_key(update.name, update.id)
+        task = self.tasks.get(key)
+        if task is None or task.state != "running":
+            return
+        if (task.name, task.fence) != (update.name, update.fence):
+            return
+        task.progress = update.progress
+        task.progress_message = update.progress_message
+        task.is_overdue = update.is_overdue
+        if update.is_overdue:
+            task.error = "the attempt has exceeded its timeout, but can't be stopped"
+        self.tasks.put(key, task)
+
+    def _expire(self, key: str, task: TaskRecord) -> None:
+        self._finish(key, task, "cancelled", "it expired before it could start", "expired")
+
+    def _finish(
+        self, key: str, task: TaskRecord, state: TaskState, error: str, reason: str
+    ) -> None:
+        if task.state == "blocked":
+            task.after = self.dependencies.unblock(key)
+        task.state = state
+        task.error = error
+        task.reason = reason
+        task.is_overdue = False
+        task.finished = self._wall_time
+        task.retained_since = self.uptime
+        self.tasks.put(key, task)
+        self._finished.append(key)
+        if state == "succeeded":
+            self.dependencies.succeeded(key)
+        else:
+            self.dependencies.failed(key, _dependency_problem(key, state))
+
+    # Time.
 
     def _advance(self, command: AdvanceTasks) -> None:
-        self._now, self.quota, self.result_ttl = command.now, command.quota, command.result_ttl
-        for id, serial, position in command.published:
-            task = self.get(id)
-            if task is None or (task.state, task.serial) != ("scheduled", serial):
-                continue  # A worker has already claimed it, or it has been cancelled.
-            if not task.is_event:
-                self._store(id, replace(task, state="queued", position=position))
-            elif task.has_own_id:
-                self._finish(id, replace(task, state="succeeded"), command.now)
+        self.tasks.state.limits = command.limits
+        self.workers.set_suspected(command.suspected)
+        for key in keys_until(self.tasks.expiring, command.now, STEPS_MAX):
+            self._expire(key, self.tasks[key])
+        for key in keys_until(self.tasks.delayed_tasks, command.now, STEPS_MAX):
+            task = self.tasks[key]
+            task.state = "queued"
+            self.tasks.put(key, task)
+        self.tasks.remove_outdated(self.uptime)
+        for name, schedule in list(self.schedules.items()):
+            if schedule.has_expired(command.now):
+                del self.schedules[name]
+
+    @property
+    def has_unfinished_steps(self) -> bool:
+        """Whether the last command has left work for the next one."""
+        return bool(self.dependencies.state.decided) or self.tasks.must_evict
+
+    @property
+    def next_due(self) -> float:
+        """The Unix time at which the next task becomes due or expires."""
+        return min(first_time(self.tasks.delayed_tasks), first_time(self.tasks.expiring))
+
+    @property
+    def next_allowed(self) -> float:
+        """The uptime at which a rate limit next lets a queued task start."""
+        times = (self.workers.allowed_at(name) for name, _ in self.tasks.queues)
+        return min((time for time in times if time > self.uptime), default=inf)
+
+    # Delayed events.
+
+    def _delay_event(self, request: DelayEvent) -> Verdict:
+        try:
+            event = decode_record(request.record)
+        except RemoteProtocolError:
+            return "conflict"  # Raising would claim that the rest of the batch had no effect.
+        key = event_key(event.topic, event.id)
+        if self.tasks.recall(key) is not None:
+            return "ignored"
+        record = TaskRecord(
+            name=event.topic,
+            payload=request.record,
+            enqueued=request.due,  # `due` differs from this once the event has been postponed.
+            due=request.due,
+            has_own_id=request.has_own_id,
+        )
+        return self._admit(key, record)
+
+    def _settle_events(self, command: SettleDelayedEvents) -> None:
+        for key, serial in command.published:
+            event = self.tasks.get(key) if is_event_key(key) else None
+            if event is None or event.serial != serial:
+                continue
+            if event.has_own_id:
+                event.state = "succeeded"
+                self.tasks.remember(key, event, self.uptime)
             else:
-                self._store(id, None)
-        for id, time in command.postponed:
-            if (task := self.get(id)) and task.state == "scheduled":
-                self._update(id, time=time)
-        for id, position in command.lost:
-            task = self.get(id)
-            if task and task.state in ("queued", "retrying") and task.position == position:
-                self._update(id, state="scheduled", time=0.0)
-        for index in (self._retained, self._evictable):
-            for entry in list(islice(index, EXPIRED_MAX)):
-                if _time_of(entry) + self.result_ttl > command.now:
-                    break
-                self._store(_id_of(entry), None)
+                self.tasks.remove(key)
+        for key, due in command.postponed:
+            if is_event_key(key) and (event := self.tasks.get(key)) is not None:
+                event.due = due
+                self.tasks.put(key, event)
+
+    # Cron schedules.
 
     def _advance_schedule(self, command: AdvanceSchedule) -> Verdict:
         """Move a schedule's cursor, and enqueue its run if there is one."""
-        name, run, stored = command.name, command.run, self.schedules.get(command.name)
+        name = command.name
+        stored = self.schedules.get(name)
         if command.expected_cursor != (stored and stored.cursor):
             return "ignored"
         if stored is None:
-            self.schedules = {
-                k: v for k, v in self.schedules.items() if not v.has_expired(self._now)
-            }
-            if len(self.schedules) >= limits.SCHEDULES_MAX:
-                return "full"
-            service = name.rpartition(".")[0]
-            held = sum(each.rpartition(".")[0] == service for each in self.schedules)
-            if held >= limits.SERVICE_SCHEDULES_MAX:
+            if not self._has_room_for_schedule(name):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
         verdict: Verdict = "done"
-        id = run.id if run else ""
-        if run is not None:
-            # Anyone may choose a run's ID for another function, which must not suppress a tick.
-            while (other := self.get(id)) is not None and other.name != name:
-                self._serial += 1
-                id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._serial}"
-            last = self.get(stored.last_run)
-            is_running = last is not None and last.name == name and last.state not in FINISHED
-            if command.spec.overlap == "skip" and is_running:
+        last_run = stored.last_run
+        if command.run is not None:
+            if command.spec.overlap == "skip" and self._is_unfinished(name, last_run):
                 verdict = "overlapped"
             else:
-                # The cursor prevents duplicates, so a full quota may evict the result.
-                task = TaskRecord(name, 0, run.arguments, run.span, command.cursor, 0.0, False)
-                verdict = self._add(id, task)
-            if verdict == "full":
-                return verdict
+                last_run = self._unused_id(name, command.run)
+                request = EnqueueTask(
+                    last_run, name, command.run.arguments, has_own_id=False, span=command.run.span
+                )
+                if self._enqueue(request) == "full":
+                    return "full"
         self.schedules[name] = ScheduleRecord(
             command.spec,
             command.cursor,
             command.next_tick,
-            id if run and verdict == "done" else stored.last_run,
+            last_run,
             stored.missed + command.missed,
             stored.overlapped + (verdict == "overlapped"),
         )
         return verdict
 
-    def on_sessions_ended(
-        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
-    ) -> tuple[object, ...]:
-        """Requeue the tasks of workers that have stopped. Their events will be redelivered."""
-        orphans = sorted(id for id, session in self._running.items() if session in sessions)
-        for id in orphans:
-            self._update(id, state="queued", session=0)
-        return (TasksChanged(()),) if orphans else ()
+    def _has_room_for_schedule(self, name: str) -> bool:
+        own = [each for each in self.schedules if service_of(each) == service_of(name)]
+        return (
+            len(own) < limits.SERVICE_SCHEDULES_MAX and len(self.schedules) < limits.SCHEDULES_MAX
+        )
 
-    # Storage.
+    def _is_unfinished(self, name: str, id: str) -> bool:
+        task = self.tasks.get(task_key(name, id))
+        return task is not None and task.name == name and task.state not in FINISHED
 
-    def _make_room(self, size: int) -> bool:
-        """Evict finished tasks until `size` more bytes fit, and return whether they do."""
-        while 0 < size <= self.quota < self.size + size and self._evictable:
-            self._store(_id_of(self._evictable[0]), None)
-            self.evicted += 1
-        return size <= 0 or self.size + size <= self.quota
-
-    def _update(self, id: str, **changes: Any) -> None:
-        self._store(id, replace(decode_task(self._records[id]), **changes))
-
-    def _store(self, id: str, task: TaskRecord | None) -> None:
-        """Replace or remove a record, keeping the indexes in sync."""
-        if (before := self._records.get(id)) is not None:
-            self._remove_from_indexes(id, decode_task(before), before)
-        if task is None:
-            del self._records[id]
-        else:
-            # The copy is half the size, because the encoder over-allocates its buffer.
-            data = self._records[id] = bytes(memoryview(encode(task)))
-            self._add_to_indexes(id, task, data)
-
-    def _add_to_indexes(self, id: str, task: TaskRecord, data: bytes) -> None:
-        self.size += _cost(id, data)
-        if not task.is_event:
-            self.counts[task.name, task.state] += 1
-        if task.state == "running":
-            self._running[id] = task.session
-        elif (index := self._index_of(task)) is not None:
-            index.add(_entry(id, task))
-            if index is self._evictable:
-                self.evictable_size += _cost(id, data)
-        else:
-            self.held[task.name] += 1
-
-    def _remove_from_indexes(self, id: str, task: TaskRecord, data: bytes) -> None:
-        self.size -= _cost(id, data)
-        if not task.is_event:
-            self.counts[task.name, task.state] -= 1
-            if not self.counts[task.name, task.state]:
-                del self.counts[task.name, task.state]
-        if task.state == "running":
-            del self._running[id]
-        elif (index := self._index_of(task)) is not None:
-            index.remove(_entry(id, task))
-            if not index and index is self._delivering.get(task.name):
-                del self._delivering[task.name]
-            elif index is self._evictable:
-                self.evictable_size -= _cost(id, data)
-        else:
-            self.held[task.name] -= 1
-            if not self.held[task.name]:
-                del self.held[task.name]
-
-    def _index_of(self, task: TaskRecord) -> Any:
-        if task.state == "scheduled":
-            return self._scheduled
-        if task.state not in FINISHED:
-            if task.name not in self._delivering:
-                self._delivering[task.name] = SortedList()
-            return self._delivering[task.name]
-        if task.is_held:
-            return None
-        return self._retained if task.has_own_id or task.state == "failed" else self._evictable
-
-    # Local reads of this node's applied state.
-
-    def __len__(self) -> int:
-        return len(self._records)
-
-    def get(self, id: str) -> TaskRecord | None:
-        data = self._records.get(id)
-        return None if data is None else decode_task(data)
-
-    def newest_first(self) -> list[str]:
-        """Return all IDs, starting with the one that was enqueued last."""
-        return list(reversed(self._records))
-
-    @property
-    def next_due(self) -> float:
-        """The Unix time at which the next task must be published."""
-        return _time_of(self._scheduled[0]) if self._scheduled else inf
-
-    @property
-    def next_expiry(self) -> float:
-        """The Unix time at which the next finished task expires."""
-        times = [_time_of(index[0]) for index in (self._retained, self._evictable) if index]
-        return min(times, default=inf) + self.result_ttl
-
-    def due(self, now: float) -> Iterator[tuple[str, TaskRecord]]:
-        """Yield the scheduled tasks that are due, oldest first."""
-        for entry in self._scheduled:
-            if _time_of(entry) > now:
-                return
-            id = _id_of(entry)
-            yield id, decode_task(self._records[id])
-
-    def awaited_names(self) -> list[str]:
-        """Return the names of the tasks whose events have yet to be handled."""
-        return sorted(self._delivering)
-
-    def oldest_awaiting(self, name: str) -> TaskRecord | None:
-        """Return the queued or retrying task that was published first."""
-        index = self._delivering.get(name)
-        return self.get(_id_of(index[0])) if index else None
-
-    def awaiting_delivery(self, name: str, until: int) -> Iterator[tuple[str, int]]:
-        """Yield the IDs and positions of the queued and retrying tasks, up to a position."""
-        for entry in self._delivering.get(name, ()):
-            if (position := _prefix.unpack_from(entry)[0]) > until:
-                return
-            yield _id_of(entry), position
+    def _unused_id(self, name: str, run: ScheduledRun) -> str:
+        """Return an ID for a run, so that whoever has taken its usual one can't suppress a tick."""
+        id = run.id
+        while self.tasks.recall(task_key(name, id)) is not None:
+            id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._next_serial()}"
+        return id
 
     def check(self) -> None:
-        rebuilt = TaskMachine()
-        rebuilt.load(self.dump())
-        assert vars(rebuilt) == vars(self)
+        self.tasks.check()
+        self.workers.check()
+        assert vars(Dependencies(self.dependencies.state)) == vars(self.dependencies)
+        records = {key: self.tasks[key] for key in self.tasks.state.records}
+        running = {task.fence: key for key, task in records.items() if task.state == "running"}
+        assigned = {
+            fence: attempt.key
+            for worker in self.workers.state.workers.values()
+            for fence, attempt in worker.attempts.items()
+            if not attempt.is_cancelled
+        }
+        assert running == assigned
+        blocked = {key for key, task in records.items() if task.state == "blocked"}
+        assert blocked == self.dependencies.state.unmet.keys()
 
 
-def _cost(id: str, data: bytes) -> int:
-    return RECORD_OVERHEAD + 2 * len(id) + len(data)
+def _undo_start(task: TaskRecord) -> None:
+    """Erase the traces of an assignment whose function was never called."""
+    task.attempts -= 1
+    task.fence = 0
+    task.worker = ""
+    task.started = None
 
 
-def _entry(id: str, task: TaskRecord) -> bytes:
-    is_delivering = task.state in ("queued", "retrying")
-    order = task.position if is_delivering else int(task.time * 1e6)
-    return _prefix.pack(order, task.serial) + id.encode()
+def _dependency_problem(key: str, state: TaskState | None) -> str:
+    outcomes = {"failed": "has failed", "cancelled": "was cancelled"}
+    return f"its dependency {id_of(key)!r} {outcomes.get(state or '', 'no longer exists')}"
 
 
-def _id_of(entry: bytes) -> str:
-    return entry[_prefix.size :].decode()
+def require_runs(access: Authorizer, name: str) -> None:
+    """Raise `UnauthorizedError` unless the current actor may act as a function's service."""
+    if not access.runs(service_of(name)):
+        access.reject(f"task {name!r}", "only its own service may run it")
 
 
-def _time_of(entry: bytes) -> float:
-    return float(_prefix.unpack_from(entry)[0] / 1e6)
+def _authorize_operation(operation: TaskOperation, access: Authorizer) -> None:
+    match operation:
+        case DelayEvent():
+            EventMachine().authorize(PublishEvents((operation.record,)), access)
+        case EnqueueTask() | ChangeTask() | RescheduleTask():
+            access.require("task.write", operation.name)
+        case FinishAttempt() | UpdateAttempt():
+            require_runs(access, operation.name)
+        case RegisterWorker():
+            access.require_own_name("task worker", operation.node_name)
+            if operation.node_id != current_client():
+                access.reject("task worker", "it is attributed to another node")
+            for function in operation.functions:
+                require_runs(access, function.name)
+        case PauseWorker():
+            pass  # It affects only the worker of the client's own session.

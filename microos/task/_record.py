@@ -1,44 +1,79 @@
 """The application-facing and stored representations of a task."""
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos.errors import MicroosError, RemoteProtocolError
-from microos.rpc.failure import frame_to_error
-from microos.rpc.messages import FailureFrame
 
 TaskState = Literal[
-    "scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"
+    "scheduled", "blocked", "queued", "running", "retrying", "succeeded", "failed", "cancelled"
 ]
 """The stages of a task's life. The last three mean that it has finished."""
 
+WAITING = ("scheduled", "blocked", "queued", "retrying")
 FINISHED = ("succeeded", "failed", "cancelled")
-
-SERIAL = "microos.serial"
-"""The metadata key under which a task's event carries `TaskRecord.serial`."""
-
-EARLIER_ATTEMPTS = "microos.earlier_attempts"
-"""The metadata key under which an event that replaces a lost one carries `TaskRecord.attempts`."""
 
 TIME_MAX = 1 << 37
 """The latest Unix time that can be stored, which is in the year 6325."""
 
 UnixTime = Annotated[float, msgspec.Meta(ge=0, lt=TIME_MAX)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+Priority = Annotated[int, msgspec.Meta(ge=-limits.TASK_PRIORITY_MAX, le=limits.TASK_PRIORITY_MAX)]
 TaskId = Annotated[str, msgspec.Meta(max_length=limits.TASK_ID_LENGTH, pattern=r"^[^\x00]+\Z")]
 TaskName = Annotated[
-    str,
-    msgspec.Meta(max_length=limits.TASK_NAME_LENGTH, pattern=r"^[^*.]+(\.[^*.]+)+(?<!\.dlq)\Z"),
+    str, msgspec.Meta(max_length=limits.ENDPOINT_LENGTH, pattern=r"^[^*.\x00]+(\.[^*.\x00]+)+\Z")
 ]
+
+
+class TaskReference(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Identifies a task in a request."""
+
+    id: TaskId
+    name: TaskName | None = None
+    """None if the caller knows only the ID, so that every service has to be searched."""
+
+
+def service_of(name: str) -> str:
+    return name.rpartition(".")[0]
+
+
+def task_key(name: str, id: str) -> str:
+    """Return the key under which a task is stored.
+
+    Each service has IDs of its own. Otherwise, anyone who may enqueue one function could take the
+    IDs that another service relies on.
+    """
+    return f"{service_of(name)}\0{id}"
+
+
+def event_key(topic: str, id: str) -> str:
+    """Return the key under which a delayed event is stored. No task's key starts like it."""
+    return f"\0{topic}\0{id}"
+
+
+def is_event_key(key: str) -> bool:
+    return key.startswith("\0")
+
+
+def id_of(key: str) -> str:
+    """Return the ID in a task's key."""
+    return key.partition("\0")[2]
+
+
+def check_task_name(name: str) -> None:
+    """Raise `ValueError` unless policy rules can refer to a task by this name."""
+    if "*" in name or not name.isprintable() or not all(name.split(".")):
+        raise ValueError(
+            f"invalid task name {name!r}: expected printable words without `*`, separated by dots"
+        )
 
 
 @dataclass(frozen=True)
 class TaskStatus:
-    """A snapshot of a task's progress, as returned by `TaskHandle.status`.
+    """A snapshot of a task's progress, as returned by `TaskHandle.status` and `Tasks.search`.
 
     Don't instantiate this class yourself. It is a dataclass, so FastAPI and Flask can render it as
     JSON.
@@ -58,76 +93,181 @@ class TaskStatus:
     name: str
     """The name of the task's function, as `service.function`."""
     state: TaskState
-    """A task is `scheduled` until it is due, `queued` until a worker starts it, and `retrying`
-    between attempts. It ends up `succeeded`, `failed` or `cancelled`.
+    """A task is `blocked` until its dependencies have succeeded, `scheduled` until it is due,
+    `queued` until a worker has a free slot, and `retrying` during the backoff after a failure. It
+    ends up `succeeded`, `failed` or `cancelled`.
     """
-    attempts: int
-    """The number of attempts that have started."""
-    enqueued: float
+    attempts: int = 0
+    """The number of attempts that have started, including crashed and interrupted ones."""
+    enqueued: float = 0.0
     """When the task was enqueued, as Unix time."""
-    due: float
-    """The earliest Unix time at which the task may run."""
+    due: float = 0.0
+    """The earliest Unix time at which the task, or its next attempt, may run."""
+    started: float = 0.0
+    """When the latest attempt started, as Unix time, or 0 if none has."""
     finished: float = 0.0
     """When the task finished, as Unix time, or 0 if it hasn't."""
     error: str = ""
-    """The error of the last attempt, or the reason why no worker can start the task."""
+    """The error of the last attempt, or the reason why the task can't run or has no result."""
+    worker: str = ""
+    """The name of the node that runs or ran the latest attempt."""
+    priority: int = 0
+    """The priority with which the task was enqueued."""
+    progress: float | None = None
+    """The fraction from 0 to 1 that the latest attempt has reported, or None if it hasn't."""
+    progress_message: str = ""
+    """The message that came with `progress`."""
+    crashes: int = 0
+    """The number of attempts whose process died, which `max_crashes` limits."""
+    interruptions: int = 0
+    """The number of attempts whose worker stopped, which `max_interruptions` limits."""
 
 
-class TaskRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A task or a delayed event, as the state machine stores it."""
+@dataclass(frozen=True)
+class TaskAttempt:
+    """An attempt that has ended, as listed in `TaskDetails.history`.
+
+    Don't instantiate this class yourself.
+
+    Example:
+        >>> mailer = microos.Service("mailer")
+        >>> @mailer.task
+        ... async def remind(address: str) -> None: ...
+        >>> handle = await node.tasks.enqueue(remind, "ann@example.com")
+        >>> await handle.result()
+        >>> [(each.number, each.outcome) for each in (await handle.details()).history]
+        [(1, 'succeeded')]
+    """
+
+    number: int
+    """The attempt's number, starting at 1."""
+    worker: str
+    """The name of the node that ran the attempt."""
+    started: float
+    """When the attempt started, as Unix time."""
+    finished: float
+    """When the attempt ended, as Unix time."""
+    outcome: str
+    """`succeeded`, `failed`, `crashed`, `interrupted` or `cancelled`."""
+    error: str
+    """What went wrong, or an empty string."""
+
+
+@dataclass(frozen=True)
+class TaskDetails:
+    """Everything that is stored about a task, as returned by `TaskHandle.details`.
+
+    Don't instantiate this class yourself.
+
+    Example:
+        >>> mailer = microos.Service("mailer")
+        >>> @mailer.task
+        ... async def remind(address: str) -> None: ...
+        >>> handle = await node.tasks.enqueue(remind, "ann@example.com", delay=3600)
+        >>> (await handle.details()).arguments
+        {'address': 'ann@example.com'}
+    """
+
+    status: TaskStatus
+    """The task's state, worker, progress and timings."""
+    arguments: dict[str | int, Any]
+    """The untyped arguments by name, or by position if a stub without a signature sent them."""
+    result: Any
+    """The untyped return value, or None if there is none."""
+    traceback: str
+    """The traceback of the last attempt that raised an exception, or an empty string."""
+    history: list[TaskAttempt]
+    """The latest 32 attempts that have ended, oldest first."""
+    after: list[str]
+    """The IDs of the dependencies that haven't succeeded yet."""
+    expires: float
+    """The Unix time after which the task no longer starts, or 0 if there is none."""
+    trace: str
+    """The ID of the trace in which the task was enqueued."""
+
+
+StoredAttempt = tuple[int, str, float, float, str, str]
+"""The fields of a `TaskAttempt`, without their names."""
+
+
+class TaskRecord(msgspec.Struct, array_like=True, gc=False):
+    """A task or a delayed event. It is stored encoded, so changing a copy has no effect.
+
+    Unset times are None rather than 0.0, which takes nine times the space.
+    """
 
     name: str
     """The task's name, or the topic of a delayed event."""
-    serial: Number
-    """Orders tasks that are due at the same time, and distinguishes two uses of the same ID."""
-    payload: bytes
+    payload: bytes = b""
     """The encoded arguments, or the `EventRecord` of a delayed event."""
-    span: bytes
-    enqueued: UnixTime
-    due: UnixTime
-    """0 for a task without a delay, so that clock skew can't hold it back."""
-    has_own_id: bool
+    span: bytes = b""
+    enqueued: UnixTime = 0.0
+    due: UnixTime | None = None
+    """None for a task without a delay, so that clock skew can't hold it back."""
+    has_own_id: bool = False
     """Whether the application chose the ID, and so may rely on it for deduplication."""
-    is_event: bool = False
-    state: TaskState = "scheduled"
-    time: UnixTime = 0.0
-    """When to publish a scheduled task, or when a finished one finished."""
+    priority: Priority = 0
+    expires: UnixTime | None = None
+    after: tuple[str, ...] = ()
+    """The keys of the dependencies that were unmet when the task was blocked, or gave up."""
+    serial: Number = 0
+    """Orders the tasks by when they were enqueued, replaced or retried."""
+    state: TaskState = "queued"
+
+    # The latest attempt.
+    fence: Number = 0
+    """The attempt's fencing number, which is unique in the cluster."""
+    worker: str = ""
+    started: UnixTime | None = None
+    progress: float | None = None
+    progress_message: str = ""
+    is_overdue: bool = False
+    """Whether the attempt has exceeded its timeout, and can't be stopped."""
+
+    # The attempts so far. A manual retry resets the three budgets, but not `attempts`.
     attempts: Number = 0
-    position: Number = 0
-    """The position of the event that delivers the task."""
-    session: Number = 0
-    """The session of the worker that is running the task."""
-    error: bytes = b""
-    """The `FailureFrame` of the last attempt."""
-    result: bytes = b""
-    """The encoded return value. It is empty if there was no room for it."""
+    failures: Number = 0
+    crashes: Number = 0
+    interruptions: Number = 0
+    is_isolated: bool = False
+    """Whether the task is suspected of killing its workers (see `WorkerTable.choose`)."""
+    history: tuple[StoredAttempt, ...] = ()
+    error: str = ""
+    traceback: str = ""
+
+    # The outcome.
+    finished: UnixTime | None = None
+    retained_since: UnixTime | None = None
+    """When the task finished, on `TaskMachine.uptime`, which a wrong clock can't advance."""
+    reason: str = ""
+    """The `reason` of the error that `result` raises, if `data` doesn't hold one."""
+    data: bytes = b""
+    """The encoded result, or the `FailureFrame` of the exception that failed the task."""
     is_held: bool = False
     """Whether the function rejected the arguments. Such a task never ran, so it doesn't expire."""
 
     @property
-    def is_cancellable(self) -> bool:
-        return self.is_held if self.state in FINISHED else self.state != "running"
+    def runnable_since(self) -> float:
+        return self.due or self.enqueued
 
     def status(self, id: str) -> TaskStatus:
         return TaskStatus(
-            id,
-            self.name,
-            "queued" if self.state == "scheduled" and not self.time else self.state,
-            self.attempts,
-            self.enqueued,
-            self.due or self.enqueued,
-            self.time if self.state in FINISHED else 0.0,
-            str(decode_error(self.error)) if self.error else "",
+            id=id,
+            name=self.name,
+            state=self.state,
+            attempts=self.attempts,
+            enqueued=self.enqueued,
+            due=self.runnable_since,
+            started=self.started or 0.0,
+            finished=self.finished or 0.0,
+            error=self.error,
+            worker=self.worker,
+            priority=self.priority,
+            progress=self.progress,
+            progress_message=self.progress_message,
+            crashes=self.crashes,
+            interruptions=self.interruptions,
         )
 
 
 decode_task: Decoder[TaskRecord] = Decoder(TaskRecord)
-_decode_failure: Decoder[FailureFrame] = Decoder(FailureFrame)
-
-
-def decode_error(data: bytes) -> MicroosError:
-    """Return the exception that a worker reported."""
-    try:
-        return frame_to_error(_decode_failure(data))
-    except RemoteProtocolError as error:
-        return error

@@ -1,12 +1,12 @@
 """Connects the task state machine (`_machine.py`) to a node.
 
 operation ─▶ batched with this node's concurrent operations ─▶ one command on the Raft log
-lookup    ─▶ query, on this node or on a member, which can wait for the task to finish
+lookup    ─▶ query, on this node or on a member
 """
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
-from typing import Annotated
 
 import msgspec
 import trio
@@ -17,52 +17,50 @@ from microos._cluster.consensus.batches import BatchWriter
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
-from microos.event._group_machine import GroupMachine
-from microos.event._topic import TASK_PREFIX
-from microos.task._machine import TaskBatch, TaskMachine, TaskOperation, TasksChanged, Verdict
-from microos.task._record import FINISHED, TaskId, TaskRecord, TaskStatus
+from microos.errors import ConflictError, RejectedError
+from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts
+from microos.task._machine import TaskMachine, TasksChanged
+from microos.task._record import WAITING, TaskRecord, TaskReference, TaskStatus, task_key
 
 POLL_WAIT = 10.0
-"""Seconds after which a long poll returns even though its task hasn't finished."""
+"""Seconds after which a long poll returns even though nothing has happened."""
+
+STALE_CHECK_INTERVAL = 2.0
+"""Seconds between the checks of a waiting long poll that its member still has a leader."""
 
 
 class TaskLookup(msgspec.Struct, frozen=True, array_like=True):
-    id: TaskId
-    wait: Annotated[float, msgspec.Meta(ge=0, le=POLL_WAIT)] | None = None
-    """Seconds to wait for the task's outcome, or None to get only its status."""
+    task: TaskReference
+    wants_record: bool = False
 
 
 class FoundTask(msgspec.Struct, frozen=True, array_like=True):
     status: TaskStatus
-    outcome: bytes = b""
-    """The encoded result or error of a finished task."""
+    record: TaskRecord | None = None
 
 
 class TaskStore:
     """Provides a node with access to the task state machine, and serves other nodes' lookups."""
 
-    def __init__(self, kernel: Kernel, groups: GroupMachine) -> None:
+    def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
         self.machine = TaskMachine()
         """Empty unless this node stores the Raft log."""
         self.changed = trio.Event()
         """Set and replaced whenever the state machine changes."""
         self._clock = kernel.runtime.clock
-        self._groups = groups
-        self._waiters: dict[str, dict[trio.Event, None]] = {}
+        self._changed_at = self._clock.now()
+        self._watchers: dict[Hashable, dict[trio.Event, None]] = {}
         self._batches = BatchWriter(kernel, "task.operations", self._commit)
-        self._lookups, self._polls = (
-            MemberQuery(
-                kernel,
-                endpoint,
-                Decoder[TaskLookup](TaskLookup),
-                Decoder[FoundTask | None](FoundTask | None),
-                self._look_up,
-                wait=wait,
-                authorize=self._authorize_lookup,
-                redact=self._require_readable,
-            )
-            for endpoint, wait in (("microos.task.status", 0.0), ("microos.task.result", POLL_WAIT))
+        self._lookups = MemberQuery(
+            kernel,
+            "microos.task.status",
+            Decoder[TaskLookup](TaskLookup),
+            Decoder[FoundTask | None](FoundTask | None),
+            self._look_up,
+            authorize=lambda lookup: None,  # Only the response names the function.
+            redact=self._require_readable,
+            final=RejectedError,
         )
         if not kernel.settings.client:
             kernel.machines.register(self.machine, self._on_event, members_only=True)
@@ -73,18 +71,28 @@ class TaskStore:
         operations: Sequence[TaskOperation],
         timeout: float,
         session: NodeSession | None = None,
-    ) -> Sequence[Verdict]:
+    ) -> TaskVerdicts:
         """Commit operations that fit into one log entry. Raises as `kernel.log.execute` does."""
         encoded = [encode(each) for each in operations]
         return await self._batches.submit(operations, encoded, timeout, session)
 
     async def _commit(
         self, requests: list[Sequence[TaskOperation]], timeout: float, session: NodeSession | None
-    ) -> list[list[Verdict]]:
-        batch = TaskBatch(tuple(each for operations in requests for each in operations))
-        result = await self.kernel.log.execute(TaskMachine, batch, timeout=timeout, session=session)
+    ) -> list[TaskVerdicts]:
+        operations = tuple(each for request in requests for each in request)
+        result = await self.kernel.log.execute(
+            TaskMachine,
+            TaskBatch(operations, self._clock.wall()),
+            timeout=timeout,
+            session=session,
+            # A worker whose disk is full keeps its lease, so it must be able to report as well.
+            at_leader=self.kernel.readiness.storage != "ok",
+        )
         verdicts = iter(result.verdicts)
-        return [[next(verdicts) for _ in operations] for operations in requests]
+        return [
+            TaskVerdicts(tuple(next(verdicts) for _ in request), result.largest)
+            for request in requests
+        ]
 
     async def find(self, lookup: TaskLookup, deadline: float) -> FoundTask | None:
         """Return a task's current state, or None if there is no such task.
@@ -92,19 +100,14 @@ class TaskStore:
         Raises:
             NoQuorumError: If no member responds by the deadline.
             UnauthorizedError: If the caller may not read the task.
+            ConflictError: If the lookup has no name, and several services use the ID.
         """
-        queries = self._polls if lookup.wait else self._lookups
-        return self._require_readable(await queries.query(lookup, deadline))
+        return self._require_readable(await self._lookups.query(lookup, deadline))
 
-    def has_workers(self, name: str) -> bool:
-        group = self._groups.groups.get(TASK_PREFIX + name)
-        return group is not None and bool(group.consumers)
-
-    def status_of(self, id: str, task: TaskRecord) -> TaskStatus:
-        status = task.status(id)
-        if status.state in ("queued", "retrying") and not self.has_workers(task.name):
-            return replace(status, error=no_worker_message(task.name))
-        return status
+    def _require_readable(self, found: FoundTask | None) -> FoundTask | None:
+        if found is not None:
+            self.kernel.access.require("task.read", found.status.name)
+        return found
 
     def wake(self) -> None:
         self.changed.set()
@@ -115,50 +118,86 @@ class TaskStore:
         log = self.kernel.log
         if not log.is_local or log.is_durable() or self.kernel.members.staying():
             return None
-        count = sum(n for (_, state), n in self.machine.counts.items() if state not in FINISHED)
+        counts = self.machine.tasks.counts
+        count = sum(n for (_, state), n in counts.items() if state in (*WAITING, "running"))
         if not count:
             return None
         description = f"{count} unfinished task{'s' * (count > 1)}"
         return HandoverBacklog(remaining=count, description=description, has_recipient=False)
 
-    # Request handlers, which run on nodes with a Raft log replica.
+    # The methods below work only on nodes with a Raft log replica.
+
+    def uptime(self) -> float:
+        """Estimate what `TaskMachine.uptime` would be if a command were applied now."""
+        return self.machine.uptime + self._clock.now() - self._changed_at
+
+    def status_of(self, id: str, task: TaskRecord) -> TaskStatus:
+        status = task.status(id)
+        if task.state == "queued" and task.name not in self.machine.workers.offers:
+            return replace(status, error=no_worker_message(task.name))
+        return status
+
+    async def wait_for_change(self, subjects: Iterable[Hashable], seconds: float) -> None:
+        """Wait until a task finishes or a worker has news, given their keys or sessions.
+
+        The wait also ends if this member loses touch with the leader, so that the caller's next
+        poll goes to a member that hears of changes.
+        """
+        deadline = self._clock.now() + seconds
+        with self._watching(list(subjects)) as has_changed:
+            while self._clock.now() < deadline:
+                check_at = min(deadline, self._clock.now() + STALE_CHECK_INTERVAL)
+                with self._clock.timeout_at(check_at):
+                    await has_changed.wait()
+                if has_changed.is_set() or self.kernel.log.is_stale:
+                    return
+
+    @contextmanager
+    def _watching(self, subjects: list[Hashable]) -> Iterator[trio.Event]:
+        event = trio.Event()
+        for subject in subjects:
+            self._watchers.setdefault(subject, {})[event] = None
+        try:
+            yield event
+        finally:
+            for subject in dict.fromkeys(subjects):
+                del self._watchers[subject][event]
+                if not self._watchers[subject]:
+                    del self._watchers[subject]
 
     def _on_event(self, event: object) -> None:
-        for id in event.finished if isinstance(event, TasksChanged) else self._waiters:
-            for waiter in self._waiters.get(id, ()):
-                waiter.set()
+        self._changed_at = self._clock.now()
+        subjects: Iterable[Hashable] = self._watchers  # A snapshot may have changed anything.
+        if isinstance(event, TasksChanged):
+            subjects = (*event.finished, *event.workers)
+        for subject in subjects:
+            for watcher in self._watchers.get(subject, ()):
+                watcher.set()
         self.wake()
 
-    def _authorize_lookup(self, lookup: TaskLookup) -> None:
-        if (task := self.machine.get(lookup.id)) is not None:
-            self.kernel.access.require("task.read", task.name)
-
-    def _require_readable(self, found: FoundTask | None) -> FoundTask | None:
-        if found is not None:
-            self.kernel.access.require("task.read", found.status.name)
-        return found
-
     async def _look_up(self, lookup: TaskLookup) -> FoundTask | None:
-        task = self.machine.get(lookup.id)
-        if lookup.wait and task is not None and task.state not in FINISHED:
-            await self._wait_finished(lookup.id, lookup.wait)
-            # This node's state may have been replaced, in which case its absence proves nothing.
-            task = self.machine.get(lookup.id) or task
-        if task is None:
+        key = self._key_of(lookup.task)
+        task = None if key is None else self.machine.tasks.recall(key)
+        if key is None or task is None:
             return None
-        status = self.status_of(lookup.id, task)
-        return FoundTask(status, b"" if lookup.wait is None else task.result or task.error)
+        status = self.status_of(lookup.task.id, task)
+        if not lookup.wants_record:
+            return FoundTask(status)
+        if task.state == "blocked":
+            task.after = tuple(self.machine.dependencies.state.unmet[key])
+        return FoundTask(status, task)
 
-    async def _wait_finished(self, id: str, wait: float) -> None:
-        finished, waiters = trio.Event(), self._waiters.setdefault(id, {})
-        waiters[finished] = None
-        try:
-            with self._clock.timeout_at(self._clock.now() + wait):
-                await finished.wait()
-        finally:
-            del waiters[finished]
-            if not waiters:
-                del self._waiters[id]
+    def _key_of(self, reference: TaskReference) -> str | None:
+        if reference.name is not None:
+            return task_key(reference.name, reference.id)
+        keys = self.machine.tasks.keys_with_id(reference.id)
+        if len(keys) > 1:
+            raise ConflictError(
+                f"several services have a task with the ID {reference.id!r}; also name the task's "
+                "function, as in `tasks.get(id, function)` or with `--name`",
+                reason="exists",
+            )
+        return keys[0] if keys else None
 
 
 def no_worker_message(name: str) -> str:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from numbers import Real
+from typing import cast
 
+from microos._base.arguments import require_seconds
 from microos._base.clock import Clock
 from microos._cluster.kernel import Kernel
-from microos._values.times import Duration, Instant, to_seconds, to_unix_time
-from microos.errors import (
-    LimitError,
-)
+from microos._values.times import Duration, Instant, is_datetime, to_seconds, to_unix_time
+from microos.errors import LimitError
 from microos.task._record import TIME_MAX
 
 ID_BYTES = 12
@@ -39,9 +39,29 @@ def due_time(clock: Clock, delay: Duration | None, at: Instant | None) -> float:
     return max(0.0, float(at or 0.0))
 
 
-def quota_error(problem: str) -> LimitError:
+def expiry_time(clock: Clock, expires: Duration | Instant | None) -> float | None:
+    """Return the Unix time at which a task expires. As in Celery, a number is a duration."""
+    if expires is None:
+        return None
+    if is_datetime(expires):
+        time = to_unix_time("expires", expires)
+    else:
+        seconds = to_seconds(cast(Duration, expires))
+        require_seconds("expires", seconds)
+        time = clock.wall() + seconds
+    if not 0 < time < TIME_MAX:
+        raise ValueError(f"`expires` must be finite and in seconds, got {expires}")
+    return float(time)
+
+
+def quota_error(problem: str, largest: str) -> LimitError:
+    """Return the error for the verdict `full`, given the function with the largest backlog."""
+    if not largest:
+        return LimitError(f"{problem}: it is too large for `task.quota`", reason="quota")
     return LimitError(
-        f"{problem}: the task quota is exhausted; add workers, cancel waiting tasks, or raise "
-        "`task.quota` or lower `task.result_ttl` on the voters",
+        f"{problem}: too little of the task quota is left, and the largest backlog is that of "
+        f"{largest}; add workers for it, cancel its waiting tasks, or raise `task.quota` on the "
+        "voters",
         reason="quota",
+        largest=largest,
     )

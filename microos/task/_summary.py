@@ -12,12 +12,19 @@ class TaskCounts(msgspec.Struct):
     has_workers: bool
     """Whether a running service declares the function."""
     scheduled: int = 0
+    blocked: int = 0
     queued: int = 0
     running: int = 0
     retrying: int = 0
     succeeded: int = 0
     failed: int = 0
     cancelled: int = 0
+    held: int = 0
+    """How many of the failed tasks never ran, because the function's signature has changed."""
+    overdue: int = 0
+    """How many of the running tasks have exceeded their timeout, but can't be stopped."""
+    queued_since: float = 0.0
+    """The Unix time since which the oldest queued task could have run, or 0 if there is none."""
 
 
 class ScheduleStatus(msgspec.Struct):
@@ -30,6 +37,8 @@ class ScheduleStatus(msgspec.Struct):
     """`stopped` if the service is down, and `removed` if it runs without this schedule."""
     next_tick: float
     """When the schedule is next due, as Unix time."""
+    last_tick: float
+    """The Unix time up to which its ticks have been enqueued or skipped."""
     last_run: str
     """The ID of the last task that the schedule enqueued."""
     last_state: str

@@ -2,38 +2,59 @@
 
     handle = await node.tasks.enqueue(send_mail, order, delay=3600)
 
-A task is stored first (`_machine.py`). The leader publishes it as an event once it is due
-(`_scheduler.py`), and one instance of its service runs it (`_worker.py`).
+A task is stored in the Raft log, whose state machine assigns it to a worker with a free slot
+(`_machine.py`). That worker runs it and reports its outcome (`_worker.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from math import inf
-from typing import Any, Generic, ParamSpec, TypeVar, TypeVarTuple, overload
+from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, get_args, overload
+
+import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_str
-from microos._cluster.kernel import Kernel
+from microos._base.arguments import require_bool, require_count, require_seconds, require_str
+from microos._base.codec import Decoder, encode
+from microos._base.exceptions import MultiStepChange
+from microos._cluster.consensus.batches import in_batches
 from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.remote import DECLARATION, take_options
 from microos._execution.handle import Handle, any_thread, in_caller, in_node
+from microos._execution.portal.proxy import handle_of
 from microos._values import UNTYPED
 from microos._values.times import Duration, Instant
 from microos.errors import (
     ConflictError,
     LimitError,
+    MicroosError,
     RejectedError,
     RemoteError,
+    RemoteProtocolError,
+    UnavailableError,
     UncertainError,
 )
-from microos.event._topic import check_task_name
 from microos.router._error_classes import restore
-from microos.task._machine import CancelTask, EnqueueTask, RetryTask
-from microos.task._record import FINISHED, TaskStatus, decode_error
-from microos.task._store import POLL_WAIT, FoundTask, TaskLookup, TaskStore
-from microos.task._submission import due_time, new_id, quota_error
+from microos.rpc.failure import frame_to_error
+from microos.rpc.messages import FailureFrame
+from microos.task._commands import ChangeTask, EnqueueTask, RescheduleTask, TaskAction, TaskVerdicts
+from microos.task._current import running_attempt
+from microos.task._inspector import ListTasks, SelectTasks, TaskInspector
+from microos.task._record import (
+    FINISHED,
+    TaskAttempt,
+    TaskDetails,
+    TaskReference,
+    TaskState,
+    TaskStatus,
+    check_task_name,
+    id_of,
+)
+from microos.task._results import TaskOutcome, TaskResults, outcome_of
+from microos.task._store import FoundTask, TaskLookup, TaskStore
+from microos.task._submission import due_time, expiry_time, new_id, quota_error
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -45,8 +66,23 @@ TIMEOUT = 5.0
 RESPONSE_GRACE = 1.0
 """Seconds beyond its timeout for which `result` waits for a member to report the task's state."""
 
+DEPENDENCY_BYTES_MAX = 512 * limits.KIB
+"""The size of a task's `after`, which must fit into a log entry together with its arguments."""
 
-OPTION_NAMES = frozenset({"id", "delay", "at", "timeout"})
+OPTION_NAMES = frozenset(
+    {"id", "delay", "at", "priority", "expires", "after", "replace", "timeout"}
+)
+
+STATES: tuple[TaskState, ...] = get_args(TaskState)
+
+STATES_BY_ACTION: dict[TaskAction, tuple[TaskState, ...]] = {
+    "cancel": tuple(state for state in STATES if state not in FINISHED),
+    "retry": ("failed", "cancelled"),
+    "delete": STATES,
+}
+"""The states in which each action has an effect."""
+
+_decode_failure: Decoder[FailureFrame] = Decoder(FailureFrame)
 
 
 class Tasks(Handle):
@@ -65,10 +101,12 @@ class Tasks(Handle):
         995
     """
 
-    def __init__(self, kernel: Kernel, store: TaskStore) -> None:
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
+    def __init__(self, store: TaskStore, results: TaskResults, inspector: TaskInspector) -> None:
+        self._kernel = store.kernel
+        self._clock = store.kernel.runtime.clock
         self._store = store
+        self._results = results
+        self._inspector = inspector
 
     # A `ParamSpec` can't be combined with further keywords, so options need overloads of their own.
     @overload
@@ -84,6 +122,10 @@ class Tasks(Handle):
         id: str = ...,
         delay: Duration | None = ...,
         at: Instant | None = ...,
+        priority: int = ...,
+        expires: Duration | Instant | None = ...,
+        after: Iterable[TaskHandle[Any] | str] = ...,
+        replace: bool = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
     @overload
@@ -95,6 +137,10 @@ class Tasks(Handle):
         id: str = ...,
         delay: Duration | None = ...,
         at: Instant | None = ...,
+        priority: int = ...,
+        expires: Duration | Instant | None = ...,
+        after: Iterable[TaskHandle[Any] | str] = ...,
+        replace: bool = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
     @overload
@@ -112,25 +158,28 @@ class Tasks(Handle):
 
         Args:
             task: A function declared with `Service.task`, or a stub from `microos.remote`.
-            arguments: The function's arguments, at most 256 KiB when encoded.
+            arguments: The function's arguments, at most 1 MiB when encoded.
             keywords: The function's keyword arguments. As a shorthand, the options of
-                `with_options` (`id`, `delay`, `at` and `timeout`) are accepted here too. A
-                parameter with such a name takes precedence, unless you pass it by position. Type
-                checkers accept the shorthand only if all arguments are positional.
+                `with_options` (`id`, `delay`, `at`, `priority`, `expires`, `after`, `replace` and
+                `timeout`) are accepted here too. A parameter with such a name takes precedence,
+                unless you pass it by position. Type checkers accept the shorthand only if all
+                arguments are positional.
 
         Returns:
-            A handle for the task's status and result.
+            A handle for the task's status and result. Its `created` is False if the ID was taken.
 
         Raises:
             NoQuorumError: If there is no leader, so the task wasn't stored.
             UncertainError: If the task may or may not have been stored. It is safe to retry with
                 the ID in `error.facts["id"]`.
-            ConflictError: If `id` belongs to a task with a different function.
-            LimitError: If the arguments are too large, or `task.quota` is exhausted.
+            ConflictError: If `id` belongs to another function of the same service.
+            LimitError: If the arguments are too large, or the function's backlog has used up its
+                share of `task.quota`.
             UnauthorizedError: If the access policy denies `task.write/NAME`.
-            RejectedError: With reason `bad_request`, if an argument doesn't match its annotation.
+            RejectedError: With reason `bad_request`, if an argument doesn't match its annotation
+                or `after` would form a cycle, and with `unknown_task` if a dependency is unknown.
             TypeError: If `task` is not a task, or the arguments don't match its signature.
-            ValueError: If `id`, `delay` or `at` is invalid.
+            ValueError: If an option is invalid.
         """
         contract = _contract_of(task)
         options, assumed = take_options(contract, len(arguments), keywords, OPTION_NAMES)
@@ -144,20 +193,43 @@ class Tasks(Handle):
         id: str = "",
         delay: Duration | None = None,
         at: Instant | None = None,
+        priority: int = 0,
+        expires: Duration | Instant | None = None,
+        after: Iterable[TaskHandle[Any] | str] = (),
+        replace: bool = False,
         timeout: float = TIMEOUT,
     ) -> TaskEnqueuer:
         """Return a `TaskEnqueuer`, whose `enqueue` method applies these options.
 
         Args:
-            id: An idempotency key of up to 256 characters, unique across all tasks. If a task with
-                this ID is waiting, or finished less than `task.result_ttl` ago, you get its handle
-                and nothing is enqueued. By default a unique ID is generated.
+            id: An idempotency key of up to 256 characters, unique within the function's service. If
+                a task with this ID is unfinished, or has succeeded or failed less than
+                `task.result_ttl` ago, you get its handle and nothing is enqueued. By default a
+                unique ID is generated.
             delay: How long to hold the task back after enqueuing it, in seconds or as a
                 `timedelta`. By default it runs as soon as possible.
             at: When to run the task, as Unix time or an aware `datetime`, instead of `delay`.
+            priority: From -100 to 100. Among the queued tasks of one function, those with a higher
+                priority start first. Defaults to 0.
+            expires: When to cancel the task if it is still waiting for an attempt: in seconds from
+                now, as a `timedelta` or as an aware `datetime`. By default it waits indefinitely.
+            after: The handles or IDs of up to 10,000 tasks that must succeed first. If one of them
+                fails or is cancelled, this task fails without running. There are none by default.
+            replace: Whether to replace the arguments and options of a task with the same `id` that
+                is still waiting. Defaults to False.
             timeout: Seconds to wait for the task to be stored. Defaults to 5.
         """
-        enqueue = partial(self._enqueue_encoded, id=id, delay=delay, at=at, timeout=timeout)
+        enqueue = partial(
+            self._enqueue_encoded,
+            id=id,
+            delay=delay,
+            at=at,
+            priority=priority,
+            expires=expires,
+            after=_as_list(after),
+            replace=replace,
+            timeout=timeout,
+        )
         return TaskEnqueuer(enqueue)
 
     @in_caller
@@ -168,51 +240,57 @@ class Tasks(Handle):
         id: str = "",
         delay: Duration | None = None,
         at: Instant | None = None,
+        priority: int = 0,
+        expires: Duration | Instant | None = None,
+        after: Iterable[TaskHandle[Any] | str] = (),
+        replace: bool = False,
         timeout: float = TIMEOUT,
     ) -> TaskHandle[Any]:
         if id != "":
             _check_id(id)
         require_seconds("timeout", timeout)
-        due = due_time(self._clock, delay, at)
-        if len(body) > limits.TASK_VALUE_MAX:
-            raise LimitError(
-                f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
-                f"limit of {limits.TASK_VALUE_MAX} bytes; store the data and pass its key instead"
-            )
-        if isinstance(contract, Endpoint):
-            # Unlike a call, a task has nobody waiting to hear that its worker rejected it.
-            try:
-                contract.arguments(body)
-            except RejectedError as error:
-                # The original would blame the request that this process may be serving.
-                raise RejectedError(str(error), reason=error.reason, **error.facts) from None
-        return await in_node(self._enqueue(contract, body, id, due, timeout))
+        require_bool("replace", replace)
+        if replace and not id:
+            raise ValueError("`replace` requires the `id` of the task to replace")
+        _check_priority(priority)
+        _check_arguments(contract, body)
+        request = EnqueueTask(
+            id=id,
+            name=contract.name,
+            arguments=body,
+            due=due_time(self._clock, delay, at) or None,
+            has_own_id=bool(id),
+            priority=priority,
+            expires=expiry_time(self._clock, expires),
+            after=_references_to(after),
+            replace=replace,
+        )
+        if request.due and request.expires and request.expires <= request.due:
+            raise ValueError("the task would expire before it is due; raise `expires`")
+        return await in_node(self._enqueue(contract, request, timeout))
 
     async def _enqueue(
-        self, contract: TypedContract, body: bytes, own_id: str, due: float, timeout: float
+        self, contract: TypedContract, request: EnqueueTask, timeout: float
     ) -> TaskHandle[Any]:
-        name, id = contract.name, own_id or new_id(self._kernel)
+        name = contract.name
+        id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
-            context = span.encode_event_context()
-            operation = EnqueueTask(id, name, body, self._clock.wall(), due, bool(own_id), context)
+            request = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
             try:
-                (verdict,) = await self._store.submit([operation], timeout)
+                result = await self._store.submit([request], timeout)
             except UncertainError as error:
                 raise UncertainError(
                     f"task {name} was sent but not acknowledged within {timeout:g} s, so it may or "
                     f"may not have been enqueued; it is safe to retry with id={id!r}",
                     id=id,
                 ) from error
-            if verdict == "full":
-                raise quota_error(f"cannot enqueue {name}")
-            if verdict == "conflict":
-                raise ConflictError(
-                    f"cannot enqueue {name}: the ID {id!r} belongs to a task with a different "
-                    "function; IDs are shared by all tasks, so add a prefix",
-                    reason="exists",
-                )
-        return TaskHandle(self._store, id, contract)
+            if result.verdicts[0] not in ("done", "ignored"):
+                raise _enqueue_error(request, result)
+        handle = TaskHandle[Any](self._store, self._results, id, contract)
+        handle.created = result.verdicts[0] == "done"
+        handle._is_known = True
+        return handle
 
     @overload
     def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
@@ -227,13 +305,143 @@ class Tasks(Handle):
         Args:
             id: The `TaskHandle.id` of the task.
             task: The task's function or stub, whose return type the result is decoded as. By
-                default the result is untyped, so a model arrives as a dict.
+                default the result is untyped, so a model arrives as a dict, and the handle raises
+                `ConflictError` if several services use the ID.
 
         Raises:
             TypeError, ValueError: If `id` is invalid, or `task` is not a task.
         """
         _check_id(id)
-        return TaskHandle(self._store, id, None if task is None else _contract_of(task))
+        contract = None if task is None else _contract_of(task)
+        return TaskHandle(self._store, self._results, id, contract)
+
+    async def search(
+        self,
+        task: Callable[..., Any] | str | None = None,
+        *,
+        state: TaskState | None = None,
+        limit: int = 50,
+        timeout: float = TIMEOUT,
+    ) -> list[TaskStatus]:
+        """Return the status of the most recently enqueued tasks, newest first.
+
+        Errors are cut to 200 characters. Cancelling the call has no side effects.
+
+        Args:
+            task: A function, a stub or a name such as `"mailer.send_mail"`. By default, the result
+                covers every function whose tasks the caller may read.
+            state: Only list tasks in this state. By default, all are listed.
+            limit: The maximum number of tasks, up to 500. Defaults to 50.
+            timeout: Seconds to wait for a response. Defaults to 5.
+
+        Raises:
+            UnauthorizedError: If the access policy denies `task.read/NAME`.
+            NoQuorumError: If no member responds in time.
+            TypeError, ValueError: If an argument is invalid.
+        """
+        require_seconds("timeout", timeout)
+        require_count("limit", limit)
+        if not 1 <= limit <= limits.TASKS_LISTED_MAX:
+            raise ValueError(f"limit must be between 1 and {limits.TASKS_LISTED_MAX}, got {limit}")
+        states = _states_among(STATES, state)
+        names = await self._inspector.names(_name_of(task), timeout)
+        return (await self._inspector.read(ListTasks(names, states, limit), timeout)).tasks
+
+    async def cancel_all(
+        self,
+        task: Callable[..., Any] | str,
+        *,
+        state: TaskState | None = None,
+        timeout: float = TIMEOUT,
+    ) -> int:
+        """Cancel a function's unfinished tasks, and return how many there were.
+
+        Tasks that are enqueued in the meantime are spared. A call that is cancelled or fails may
+        have changed some of the tasks, and is safe to repeat.
+
+        Args:
+            task: A function, a stub or a name such as `"mailer.send_mail"`.
+            state: Only cancel tasks in this state. By default, running ones are cancelled too.
+            timeout: Seconds to wait for each batch of about a thousand tasks. Defaults to 5.
+
+        Raises:
+            UnauthorizedError: If the access policy denies `task.read/NAME` or `task.write/NAME`.
+            NoQuorumError: If there is no leader, so nothing was changed.
+            UncertainError: If only some of the tasks may have been changed.
+            TypeError, ValueError: If an argument is invalid.
+        """
+        return await self._change_all("cancel", task, state, timeout)
+
+    async def retry_all(
+        self,
+        task: Callable[..., Any] | str,
+        *,
+        state: TaskState = "failed",
+        timeout: float = TIMEOUT,
+    ) -> int:
+        """Enqueue a function's failed tasks again, and return how many there were.
+
+        Cancellation is as for `cancel_all`.
+
+        Args:
+            task: A function, a stub or a name such as `"mailer.send_mail"`.
+            state: `"failed"`, which is the default, or `"cancelled"`.
+            timeout: Seconds to wait for each batch of about a thousand tasks. Defaults to 5.
+
+        Raises:
+            LimitError: If the function's share of `task.quota` has no room for the first task.
+            UnauthorizedError, NoQuorumError, UncertainError: As for `cancel_all`.
+            TypeError, ValueError: If an argument is invalid.
+        """
+        return await self._change_all("retry", task, state, timeout)
+
+    async def delete_all(
+        self, task: Callable[..., Any] | str, *, state: TaskState, timeout: float = TIMEOUT
+    ) -> int:
+        """Delete a function's tasks in one state, like `TaskHandle.delete`; return their number.
+
+        Cancellation is as for `cancel_all`.
+
+        Args:
+            task: A function, a stub or a name such as `"mailer.send_mail"`.
+            state: The state of the tasks to delete.
+            timeout: Seconds to wait for each batch of about a thousand tasks. Defaults to 5.
+
+        Raises:
+            UnauthorizedError, NoQuorumError, UncertainError: As for `cancel_all`.
+            TypeError, ValueError: If an argument is invalid.
+        """
+        require_str("state", state)
+        return await self._change_all("delete", task, state, timeout)
+
+    async def _change_all(
+        self,
+        action: TaskAction,
+        task: Callable[..., Any] | str,
+        state: TaskState | None,
+        timeout: float,
+    ) -> int:
+        require_seconds("timeout", timeout)
+        name = _name_of(task)
+        if name is None:
+            raise TypeError(f"cannot {action} tasks without a function; pass it or its name")
+        self._kernel.access.require("task.write", name)
+        request = SelectTasks(frozenset([name]), _states_among(STATES_BY_ACTION[action], state))
+        count = 0
+        with MultiStepChange() as change:
+            while (reading := await self._inspector.read(request, timeout)).selected:
+                changes = [ChangeTask(each.id, name, action, state) for each in reading.selected]
+                for batch in in_batches(changes, lambda each: (encode(each),)):
+                    result = await self._store.submit(batch, timeout)
+                    count += result.verdicts.count("done")
+                    if count:
+                        change.progress = f"{count} tasks of {name} have been changed"
+                    if "full" in result.verdicts:
+                        raise quota_error(f"cannot retry the tasks of {name}", result.largest)
+                request = msgspec.structs.replace(
+                    request, after=reading.selected[-1].serial, until=reading.last_serial
+                )
+        return count
 
 
 class TaskEnqueuer(Handle):
@@ -284,8 +492,8 @@ class TaskHandle(Handle, Generic[R]):
 
     Don't instantiate this class yourself.
 
-    A handle holds no resources, and dropping it doesn't affect the task. Cancelling `status` or
-    `result` has no side effects, whereas a cancelled `cancel` or `retry` may still take effect.
+    A handle holds no resources, and dropping it doesn't affect the task. Cancelling `status`,
+    `details` or `result` has no side effects, whereas the other methods may still take effect.
 
     Example:
         >>> mailer = microos.Service("mailer")
@@ -300,12 +508,23 @@ class TaskHandle(Handle, Generic[R]):
 
     id: str
     """The ID of the task, which `Tasks.get` accepts on any node."""
+    created: bool
+    """Whether the `enqueue` call that returned this handle stored a new task or replaced one. It is
+    False if a task with the same ID already existed, and for a handle from `Tasks.get`.
+    """
 
-    def __init__(self, store: TaskStore, id: str, contract: TypedContract | None) -> None:
+    def __init__(
+        self, store: TaskStore, results: TaskResults, id: str, contract: TypedContract | None
+    ) -> None:
         self.id = id
+        self.created = False
         self._store = store
+        self._results = results
         self._clock = store.kernel.runtime.clock
         self._contract = contract
+        self._reference = TaskReference(id, None if contract is None else contract.name)
+        self._is_known = False
+        """Whether the task has been seen to exist, so that it may have run even if it is gone."""
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self.id}>"
@@ -322,101 +541,347 @@ class TaskHandle(Handle, Generic[R]):
             NoQuorumError: If no member responds in time.
         """
         require_seconds("timeout", timeout)
-        return (await self._find(None, self._clock.now() + timeout)).status
+        return (await self._find(self._clock.now() + timeout)).status
+
+    async def details(self, *, timeout: float = TIMEOUT) -> TaskDetails:
+        """Return the task's status, arguments, result and traceback, and each attempt's error.
+
+        Args:
+            timeout: Seconds to wait for a response. Defaults to 5.
+
+        Raises:
+            RejectedError, UnauthorizedError, NoQuorumError: As for `status`.
+        """
+        require_seconds("timeout", timeout)
+        found = await self._find(self._clock.now() + timeout, wants_record=True)
+        task = found.record
+        assert task is not None
+        return TaskDetails(
+            status=found.status,
+            arguments=_arguments_by_name(task.payload),
+            result=_untyped(task.data) if task.state == "succeeded" else None,
+            traceback=task.traceback,
+            history=[TaskAttempt(*each) for each in task.history],
+            after=[id_of(key) for key in task.after],
+            expires=task.expires or 0.0,
+            trace=task.span[:16].hex(),
+        )
 
     @in_caller
     async def result(self, *, timeout: float = inf) -> R:
         """Wait for the task to finish, and return its result or raise its error.
 
+        Only `RejectedError` means that the task had no effect.
+
         Args:
             timeout: Seconds to wait. By default there is no limit.
 
         Raises:
-            UncertainError: If the task hasn't finished in time. It isn't cancelled.
-            RemoteError: If the function raised an exception on its last attempt.
-            RejectedError: If the function raised one, or its signature no longer matches the
-                arguments. The reason is `cancelled` for a cancelled task, and `unknown_task` as for
-                `status`.
-            UnavailableError: If the last attempt timed out, or no member responds in time.
-            LimitError: If the task succeeded, but `task.quota` left no room for its result.
+            UncertainError: If the task hasn't finished in time, which doesn't cancel it, or its
+                outcome can't be found out.
+            RemoteError: If the task has run, but has no result. The reason is `handler` for an
+                exception, and otherwise `timeout`, `crashed`, `interrupted`, `cancelled`,
+                `expired`, or `dropped` if the result was too large or had to make room.
+            RejectedError: If the function raised one on its only attempt, or if the task never
+                started. The reason is then `cancelled`, `expired`, `dependency`, `bad_request` if
+                the function's signature has changed, or `unknown_task` as for `status`.
             UnauthorizedError: If the access policy denies `task.read/NAME`.
+            RuntimeError: If a `def` task would wait, which could deadlock its worker.
         """
         require_seconds("timeout", timeout)
-        found = await in_node(self._wait(timeout))
-        state, subject = found.status.state, f"task {self.id!r} ({found.status.name})"
-        if state == "cancelled":
-            raise RejectedError(f"{subject} was cancelled", reason="cancelled")
-        if not found.outcome:
-            error = quota_error(f"{subject} {state}, but its outcome wasn't stored")
-            raise error if state == "succeeded" else RemoteError(str(error))
-        if state == "failed":
-            failure = restore(decode_error(found.outcome))
-            raise failure from failure.__cause__
-        result: R = (self._contract or UNTYPED).decode(found.outcome)
-        return result
+        running = running_attempt.get()
+        if running is not None and running.is_blocking and timeout > 0:
+            outcome = await in_node(self._require_finished())
+        else:
+            outcome = await in_node(self._wait(timeout))
+        if outcome.state == "succeeded" and outcome.data:
+            result: R = (self._contract or UNTYPED).decode(outcome.data)
+            return result
+        _raise_for(self.id, outcome)
 
     async def cancel(self, *, timeout: float = TIMEOUT) -> bool:
-        """Cancel the task if it is waiting for its time, for a worker or for another attempt.
+        """Cancel the task, whether it is waiting or running. Its ID can then be enqueued again.
+
+        A running attempt stops moments later: a child process is killed, and an `async def`
+        function is cancelled. A thread can't be stopped, but its node operations start to fail.
 
         Args:
             timeout: Seconds to wait for the cancellation to be committed. Defaults to 5.
 
         Returns:
-            True if the task is now cancelled, and False if it is running or has finished.
+            True if the task is now cancelled, and False if it has succeeded or failed.
 
         Raises:
             UnauthorizedError: If the access policy denies `task.write/NAME`.
             NoQuorumError, UncertainError: As for `Tasks.enqueue`. It is safe to call this again.
             RejectedError: As for `status`, if the handle came from `Tasks.get`.
         """
-        operation = CancelTask(self.id, await self._writable_name(timeout), self._clock.wall())
-        return "done" in await self._store.submit([operation], timeout)
+        return await self._change("cancel", timeout)
 
     async def retry(self, *, timeout: float = TIMEOUT) -> bool:
-        """Enqueue a failed task again, with the same ID and arguments and a full set of attempts.
+        """Enqueue a failed or cancelled task again, with its arguments and fresh budgets.
 
         Args:
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Returns:
-            False if there was nothing to do, because the task hasn't failed.
+            False if there was nothing to do, because the task is in another state or its arguments
+            had to make room.
+
+        Raises:
+            LimitError: If the function's backlog has used up its share of `task.quota`.
+            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
+        """
+        return await self._change("retry", timeout)
+
+    async def delete(self, *, timeout: float = TIMEOUT) -> bool:
+        """Cancel the task if it is unfinished, and forget it, so that its ID is free again.
+
+        Args:
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Returns:
+            False if there was no such task.
 
         Raises:
             UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
         """
-        operation = RetryTask(self.id, await self._writable_name(timeout))
-        return "done" in await self._store.submit([operation], timeout)
+        return await self._change("delete", timeout)
+
+    async def reschedule(
+        self, *, delay: Duration | None = None, at: Instant | None = None, timeout: float = TIMEOUT
+    ) -> bool:
+        """Postpone a waiting task, or bring it forward.
+
+        Args:
+            delay: How long from now to hold the task back, in seconds or as a `timedelta`. By
+                default it runs as soon as possible.
+            at: When to run the task, as Unix time or an aware `datetime`, instead of `delay`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Returns:
+            False if it is too late, because the task is running or has finished.
+
+        Raises:
+            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
+            TypeError, ValueError: If `delay` or `at` is invalid.
+        """
+        due = due_time(self._clock, delay, at) or None
+        request = RescheduleTask(self.id, await self._writable_name(timeout), due)
+        return "done" in (await self._store.submit([request], timeout)).verdicts
+
+    async def _change(self, action: TaskAction, timeout: float) -> bool:
+        request = ChangeTask(self.id, await self._writable_name(timeout), action)
+        result = await self._store.submit([request], timeout)
+        if "full" in result.verdicts:
+            raise quota_error(f"cannot retry task {self.id!r}", result.largest)
+        return "done" in result.verdicts
 
     async def _writable_name(self, timeout: float) -> str:
         require_seconds("timeout", timeout)
-        name = (self._contract or await self.status(timeout=timeout)).name
+        name = self._reference.name or (await self.status(timeout=timeout)).name
         self._store.kernel.access.require("task.write", name)
         return name
 
-    async def _wait(self, timeout: float) -> FoundTask:
+    async def _require_finished(self) -> TaskOutcome:
+        # A task that the caller has just created is rejected even if it happens to be quick, so
+        # that the mistake shows in every test.
+        if not self.created:
+            found = await self._find_outcome(self._clock.now() + TIMEOUT)
+            if found.record is not None and found.record.state in FINISHED:
+                return outcome_of(found.record)
+        raise RuntimeError(
+            f"a `def` task can't wait for task {self.id!r}, because that task may need the slot "
+            "that this one occupies; enqueue the rest of the work as a task of its own, with "
+            "after=[handle]"
+        )
+
+    async def _wait(self, timeout: float) -> TaskOutcome:
         deadline = self._clock.now() + timeout
+        name = self._reference.name
         while True:
-            wait = min(max(0.0, deadline - self._clock.now()), POLL_WAIT)
-            found = await self._find(wait, deadline + RESPONSE_GRACE)
+            if name is not None and self._clock.now() < deadline:
+                self._store.kernel.access.require("task.read", name)
+                with self._clock.timeout_at(deadline):
+                    if (outcome := await self._results.wait(name, self.id)) is not None:
+                        return outcome
+            found = await self._find_outcome(max(deadline, self._clock.now()) + RESPONSE_GRACE)
             status = found.status
-            if status.state in FINISHED:
-                return found
+            if found.record is not None and status.state in FINISHED:
+                return outcome_of(found.record)
             if self._clock.now() >= deadline:
                 raise UncertainError(
                     f"task {self.id!r} ({status.name}) is still {status.state} after {timeout:g} s"
                     + (f": {status.error}" if status.error else "; wait for its result again"),
                     state=status.state,
                 )
+            name = status.name
 
-    async def _find(self, wait: float | None, deadline: float) -> FoundTask:
-        found = await self._store.find(TaskLookup(self.id, wait), deadline)
+    async def _find_outcome(self, deadline: float) -> FoundTask:
+        """Like `_find`, but never raise an error that would deny that the task has run."""
+        try:
+            return await self._find(deadline, wants_record=True)
+        except (UnavailableError, RejectedError) as error:
+            has_vanished = error.reason == "unknown_task" and self._is_known
+            if isinstance(error, RejectedError) and not has_vanished:
+                raise
+            message = f"the outcome of task {self.id!r} is unknown: {error}"
+            raise UncertainError(message) from error
+
+    async def _find(self, deadline: float, *, wants_record: bool = False) -> FoundTask:
+        found = await self._store.find(TaskLookup(self._reference, wants_record), deadline)
         if found is None:
             raise RejectedError(
-                f"there is no task with the ID {self.id!r}; it was never enqueued, or it has "
-                "finished and expired (see the `task.result_ttl` and `task.quota` settings)",
+                f"there is no task with the ID {self.id!r}; it was never enqueued, was deleted, or "
+                "finished more than `task.result_ttl` ago",
                 reason="unknown_task",
             )
+        self._is_known = True
         return found
+
+
+def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
+    """Raise the error for a task that has finished without a result."""
+    if outcome.state == "failed" and outcome.data:
+        failure = restore(_decode_error(outcome.data))
+        denies_effect = isinstance(failure, RejectedError | UnavailableError)
+        if not denies_effect or (outcome.attempts == 1 and isinstance(failure, RejectedError)):
+            raise failure from failure.__cause__
+        # The error speaks for the last attempt only.
+        message = f"task {id!r} failed after {outcome.attempts} attempts: {failure}"
+        raise RemoteError(message) from failure
+    message = {
+        "succeeded": f"task {id!r} succeeded, but its result is unavailable",
+        "failed": f"task {id!r} failed",
+        "cancelled": f"task {id!r} was cancelled",
+    }[outcome.state]
+    if outcome.error:
+        message += f": {outcome.error}"
+    may_have_run = outcome.attempts > 0 or outcome.reason == "dropped"
+    raise (RemoteError if may_have_run else RejectedError)(message, reason=outcome.reason)
+
+
+def _decode_error(data: bytes) -> MicroosError:
+    try:
+        return frame_to_error(_decode_failure(data))
+    except RemoteProtocolError as error:
+        return error
+
+
+def _untyped(data: bytes) -> Any:
+    """Decode a stored value for display. Any client can have sent it, so it may be malformed."""
+    try:
+        return UNTYPED.decode(data) if data else None
+    except (RemoteProtocolError, ValueError):
+        return "(cannot be decoded)"
+
+
+def _arguments_by_name(data: bytes) -> dict[str | int, Any]:
+    """Return the arguments in a request body (see `SentArguments`) by name, or else by position."""
+    body = _untyped(data) or []
+    sent: dict[str, Any] = body if isinstance(body, dict) else {"p": body}
+    try:
+        names = dict(enumerate(filter(None, sent.get("n", "").split(","))))
+        named = {names.get(index, index): value for index, value in enumerate([*sent.get("p", ())])}
+        return {**named, **sent.get("k", {})}
+    except (TypeError, AttributeError):
+        return {0: body}
+
+
+def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
+    problem = f"cannot enqueue {request.name}"
+    match result.verdicts[0]:
+        case "conflict":
+            return ConflictError(
+                f"{problem}: the ID {request.id!r} belongs to a task with a different function; "
+                "the functions of a service share their IDs, so add a prefix",
+                reason="exists",
+            )
+        case "unknown_dependency":
+            ids = ", ".join(repr(each.id) for each in request.after[:3])
+            ids += ", …" if len(request.after) > 3 else ""
+            return RejectedError(
+                f"{problem}: one of its dependencies ({ids}) doesn't exist, or is an ID that "
+                "several other services use; enqueue it first, and pass its handle",
+                reason="unknown_task",
+            )
+        case "cycle":
+            return RejectedError(
+                f"{problem}: other tasks are waiting for {request.id!r}, so new dependencies could "
+                "form a cycle; replace it without `after`, or choose another ID"
+            )
+        case _:
+            return quota_error(problem, result.largest)
+
+
+def _check_arguments(contract: TypedContract, body: bytes) -> None:
+    if len(body) > limits.TASK_ENCODED_MAX:
+        raise LimitError(
+            f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
+            f"limit of {limits.TASK_VALUE_MAX} bytes; store the data and pass its key instead"
+        )
+    if isinstance(contract, Endpoint):
+        # Unlike a call, a task has nobody waiting to hear that its worker rejected it.
+        try:
+            contract.arguments(body)
+        except RejectedError as error:
+            # The original would blame the request that this process may be serving.
+            raise RejectedError(str(error), reason=error.reason, **error.facts) from None
+
+
+def _check_priority(priority: int) -> None:
+    if not isinstance(priority, int) or isinstance(priority, bool):
+        raise TypeError(f"priority must be an integer, got {priority!r}")
+    if abs(priority) > limits.TASK_PRIORITY_MAX:
+        raise ValueError(
+            f"priority must be between -{limits.TASK_PRIORITY_MAX} and "
+            f"{limits.TASK_PRIORITY_MAX}, got {priority}"
+        )
+
+
+def _as_list(after: Iterable[TaskHandle[Any] | str]) -> list[TaskHandle[Any] | str]:
+    if isinstance(after, str) or not isinstance(after, Iterable):
+        raise TypeError(f"after must be a list of task handles or IDs, got {after!r}")
+    return list(after)
+
+
+def _references_to(after: Iterable[TaskHandle[Any] | str]) -> tuple[TaskReference, ...]:
+    references: dict[TaskReference, None] = {}
+    for each in map(handle_of, _as_list(after)):
+        if isinstance(each, TaskHandle):
+            references[each._reference] = None
+        elif isinstance(each, str):
+            _check_id(each)
+            references[TaskReference(each)] = None
+        else:
+            raise TypeError(f"after must be a list of task handles or IDs, but contains {each!r}")
+    unique = tuple(references)
+    if len(unique) > limits.TASK_DEPENDENCIES_MAX or len(encode(unique)) > DEPENDENCY_BYTES_MAX:
+        raise LimitError(
+            f"a task can have {limits.TASK_DEPENDENCIES_MAX} dependencies, whose IDs and names "
+            f"take at most {DEPENDENCY_BYTES_MAX} bytes; group them behind intermediate tasks",
+            reason="count",
+        )
+    return unique
+
+
+def _states_among(states: tuple[TaskState, ...], chosen: TaskState | None) -> tuple[TaskState, ...]:
+    if chosen is None:
+        return states
+    if chosen not in states:
+        raise ValueError(f"state must be one of {', '.join(states)}, got {chosen!r}")
+    return (chosen,)
+
+
+def _name_of(task: Callable[..., Any] | str | None) -> str | None:
+    if task is None:
+        return None
+    if not isinstance(task, str):
+        return _contract_of(task).name
+    check_task_name(task)
+    if "." not in task or len(task) > limits.ENDPOINT_LENGTH:
+        raise ValueError(f"expected a task name of the form service.function, got {task!r}")
+    return task
 
 
 def _contract_of(task: object) -> TypedContract:

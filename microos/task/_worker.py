@@ -1,153 +1,437 @@
-"""The consumer that runs one task function on this node.
+"""This node's task worker, which offers its slots and runs what it is assigned.
 
-    event ─▶ claim the task ─▶ run the function ─▶ report the outcome ─▶ acknowledge the event
+    register ─▶ poll ─▶ start the attempts ─▶ report each outcome, which frees its slot
+                  └──── pause: the node is stopping, or its event loop is blocked
 
-Retries, timeouts, dead letters and draining are those of any durable handler
-(`event/_subscriber.py`). An outcome is committed before its event is acknowledged, so a crash at
-any point leads to a redelivery, which the claim discards if the task has already finished.
+The registration is tied to a session, like a lock. If that session is lost, the tasks may already
+have been assigned elsewhere, so the worker stops its attempts and registers again.
+
+Starting an attempt costs no commit, so the state machine never knows whether one has started. Only
+the worker can therefore hand a task back (`PauseWorker`). If gossip merely suspects a worker, its
+tasks stay with it until its session ends, because moving them could run them twice.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from math import inf
+from typing import Literal, NoReturn, Protocol
 
-from microos._base.codec import encode
-from microos._cluster.calls.incoming import IncomingCall
+import msgspec
+import trio
+
+from microos._base.task_pool import TaskPool
 from microos._cluster.consensus.sessions.session import NodeSession
-from microos.errors import (
-    MicroosError,
-    RejectedError,
-    RemoteError,
-    UnavailableError,
+from microos._telemetry.log_record import log_event
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.task._assignments import Assignment, AssignmentFeed, PollAssignments, WorkerNews
+from microos.task._attempt import Attempt, AttemptEnd, AttemptListener, LocalAttempt
+from microos.task._commands import (
+    AttemptOutcome,
+    FinishAttempt,
+    PauseWorker,
+    RegisterWorker,
+    TaskOperation,
+    UpdateAttempt,
 )
-from microos.event._delivery import DeadLetter, EventDelivery
-from microos.event._record import FAILED_GROUP, EventRecord, StoredEvent, decode_record
-from microos.event._subscriber import RETRY_DELAY, TIMEOUT, ConsumerGroups, GroupConsumer
-from microos.event._topic import DurableSubscription
-from microos.event._transient import MessageSubscriber
-from microos.rpc.failure import error_to_frame
-from microos.rpc.messages import HandlerResponse
-from microos.task._machine import ClaimTask, ReportTask, Verdict
-from microos.task._record import EARLIER_ATTEMPTS, SERIAL
+from microos.task._function import BoundTask
 from microos.task._store import TaskStore
 
+TIMEOUT = 5.0
+"""Seconds to wait for a command to be committed."""
 
-class TaskWorker(GroupConsumer):
-    """A consumer whose events deliver tasks."""
+RETRY_DELAY = 1.0
+"""Seconds to wait before retrying a failed step."""
 
-    _declared_with = "Service.task"
-    _runs_long = True
+LOOP_TIMEOUT = 1.0
+"""Seconds for which a blocked event loop may hold up new tasks before they are handed back."""
+
+PROGRESS_INTERVAL = 1.0
+"""The minimum number of seconds between two commits of one attempt's progress."""
+
+
+class ChildProcesses(Protocol):
+    """What the worker needs of a `ProcessPool`, which only nodes with `def` tasks load."""
+
+    host: str
+    cpus: int
+
+    def attempt(
+        self, function: BoundTask, assignment: Assignment, listener: AttemptListener
+    ) -> Attempt: ...
+
+
+class _Registration:
+    """The worker's state under one session."""
+
+    def __init__(self, session: NodeSession) -> None:
+        self.session = session
+        self.accepted = 0
+        """The highest fencing number that the worker has accepted."""
+        self.is_paused = False
+        self.attempts: dict[int, Attempt] = {}
+        """By fencing number, until their outcomes have been committed."""
+        self.cancelled_fences: set[int] = set()
+        self.poll = trio.CancelScope()
+
+    def stop_all(self, reason: str) -> None:
+        for attempt in self.attempts.values():
+            attempt.stop(reason)
+
+
+class TaskWorker:
+    """Runs the task functions of this node's services."""
 
     def __init__(
         self,
         store: TaskStore,
-        groups: ConsumerGroups,
-        declared: DurableSubscription,
-        subscriber: MessageSubscriber,
+        feed: AssignmentFeed,
+        functions: Sequence[BoundTask],
+        children: ChildProcesses | None,
     ) -> None:
-        super().__init__(groups, declared, subscriber)
-        self._tasks = store
-        self._results: dict[int, bytes] = {}
-        """The return values that have yet to be reported, by event position."""
-        self._kernel.access.own_tasks.add(declared.name)
+        self._kernel = kernel = store.kernel
+        self._clock = kernel.runtime.clock
+        self._leases = kernel.shutdown.leases
+        self._random = kernel.runtime.random("task_backoff")
+        self._store = store
+        self._feed = feed
+        self._functions = {function.endpoint.name: function for function in functions}
+        self._children = children
+        self._generation = 0
+        self._problem = ""
+        self._unreported = 0
+        """The attempts whose outcomes haven't been committed, under any registration."""
+        self._reported = trio.lowlevel.ParkingLot()
+        self.has_registered = trio.Event()
+        """Set once the worker has offered its slots, or has been rejected and logged the error."""
 
-    async def _handle(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
-        name, position = self.declared.name, delivery.stored.position
-        record = decode_record(delivery.stored.record)
-        is_redrive = FAILED_GROUP in record.metadata
-        if is_redrive and record.metadata[FAILED_GROUP] != self.declared.group:
-            return None  # This retried dead letter is addressed to another group.
-        earlier = 0 if is_redrive else int(record.metadata.get(EARLIER_ATTEMPTS, 0))
-        attempt = earlier + delivery.attempt
-        claim = ClaimTask(record.key, name, _serial(record), position, attempt, is_redrive)
-        verdict = await self._commit(claim, session)
-        if verdict == "ignored":
-            return None
-        if verdict == "failed":
-            return RejectedError(f"task {record.key!r} has already failed; see its status")
-        if verdict == "expired":
-            return RejectedError(
-                f"task {record.key!r} has expired, and may have succeeded or been cancelled since "
-                "it failed; enqueue it again if it should run, and skip this dead letter"
-            )
-        if verdict is None or session.lost or self._leases.stopping.is_reached:
-            self._queued.add(position)  # This doesn't count as an attempt.
-            return UnavailableError(f"task {record.key!r} could not be started")
-        error = await super()._handle(delivery, session)
-        if error is None:
-            data = self._results.pop(position, b"")
-            if not await self._report(delivery.stored, session, "succeeded", data):
-                return UnavailableError(f"the result of task {record.key!r} could not be stored")
-        elif not self._leases.stopping.is_reached:
-            is_held = super()._is_permanent(error)
-            if is_held:
-                error.args = (
-                    f"{error}; the task was enqueued for a different signature, and is kept until "
-                    "you retry it with a compatible function or cancel it",
-                )
-            await self._report(delivery.stored, session, "retrying", _pack(error), is_held=is_held)
-            if attempt >= self.declared.attempts and position not in self._queued:
-                return RejectedError(str(error))  # The consumer only counts this event's attempts.
-        return error
+    async def run(self) -> None:
+        """Stay registered until the node stops, and then wait for the last outcomes."""
+        stopping = self._leases.stopping
+        self._leases.expect_release(self)
+        async with trio.open_nursery() as nursery:
+            jobs = TaskPool(nursery, _propagate)
+            # It lasts as long as its session, so that no attempt is accepted a second time.
+            registration: _Registration | None = None
+            while not stopping.is_reached:
+                try:
+                    with stopping.cancels() as scope:
+                        session = await self._open_session()
+                    if not scope.cancel_called:
+                        if registration is None or registration.session is not session:
+                            registration = _Registration(session)
+                        await self._work(registration, jobs)
+                except MicroosError as error:
+                    self._report_problem(error)
+                    with stopping.cancels():
+                        await self._sleep(RETRY_DELAY)
+            await self._wait_reported()
+            nursery.cancel_scope.cancel()
+        self._leases.settle(self)
 
-    def _arguments(self, record: EventRecord, delivery: EventDelivery) -> tuple[bytes, int]:
-        return record.data, 0
+    async def _open_session(self) -> NodeSession:
+        if self._kernel.access.is_token_pending:
+            await self._kernel.access.authority.wait_for_token(inf)
+        return await self._kernel.log.session(self._kernel.settings.sync.ttl, timeout=TIMEOUT)
 
-    async def _call(self, incoming: IncomingCall, position: int) -> None:
-        response = await self._subscriber.handler(incoming)
-        self._results[position] = (
-            response.body if isinstance(response, HandlerResponse) else response
+    async def _work(self, registration: _Registration, jobs: TaskPool) -> None:
+        """Take tasks until the session is lost, or the node is stopping and has none left."""
+        with trio.CancelScope() as scope:
+            unregister = registration.session.on_lost(scope.cancel)
+            try:
+                with self._leases.stopping.cancels():
+                    await self._register(registration)
+                    self.has_registered.set()
+                    while await self._take_news(registration, jobs):
+                        pass
+                if self._leases.stopping.is_reached:
+                    await self._drain(registration, jobs)
+            finally:
+                unregister()
+                self._retire(registration)
+
+    def _retire(self, registration: _Registration) -> None:
+        """Give up whatever is left of a registration."""
+        if self._leases.stopping.is_reached:
+            registration.stop_all(f"the worker {self._kernel.name} was stopped")
+        else:
+            registration.stop_all(f"the worker {self._kernel.name} lost its lease")
+        if not registration.is_paused:
+            # A new leader restarts the TTL of every session, so the cluster may well consider this
+            # one alive, and keep assigning tasks to it.
+            request = PauseWorker(self._generation, registration.accepted)
+            self._kernel.tasks.spawn(partial(self._try_pause, request, registration.session))
+
+    async def _register(self, registration: _Registration) -> None:
+        self._generation += 1
+        registration.is_paused = False
+        request = RegisterWorker(
+            generation=self._generation,
+            node_id=self._kernel.node_id,
+            node_name=self._kernel.name,
+            functions=tuple(function.spec() for function in self._functions.values()),
+            host=self._children.host if self._children else "",
+            cpus=self._children.cpus if self._children else 1,
+            processes=self._kernel.settings.task.processes,
         )
+        await self._commit(request, registration.session)
 
-    def _describe(self, record: EventRecord, position: int) -> str:
-        return f"task {record.key} ({super()._describe(record, position)})"
+    async def _pause(self, registration: _Registration) -> None:
+        request = PauseWorker(self._generation, registration.accepted)
+        await self._commit(request, registration.session)
+        registration.is_paused = True
 
-    def _span_fields(self, record: EventRecord, delivery: EventDelivery) -> dict[str, Any]:
-        return {**super()._span_fields(record, delivery), "task": record.key}
+    async def _take_news(self, registration: _Registration, jobs: TaskPool) -> bool:
+        """Poll once and act on the response. Return whether the worker is still registered."""
+        news = await self._poll(registration, jobs)
+        needs_loop = any(self._functions[each.name].endpoint.is_async for each in news.assigned)
+        if needs_loop and not await self._is_loop_responsive():
+            await self._pause(registration)
+            await self._kernel.runtime.loop.wait_responsive()
+            await self._register(registration)
+            return True
+        for assignment in news.assigned:
+            registration.accepted = assignment.fence
+            self._start(registration, assignment, jobs)
+        return news.is_registered
 
-    def _is_permanent(self, error: MicroosError) -> bool:
-        return isinstance(error, RejectedError)
+    async def _drain(self, registration: _Registration, jobs: TaskPool) -> None:
+        """Hand back the tasks that haven't started, and keep listening for cancellations."""
+        await self._pause(registration)
+        while registration.attempts:
+            with trio.CancelScope() as registration.poll:
+                if not (await self._poll(registration, jobs)).is_registered:
+                    return
 
-    async def _store_dead_letter(self, letter: DeadLetter, session: NodeSession) -> bool:
-        state = "cancelled" if self._is_skipped(letter.stored) else "failed"
-        error = _pack(RemoteError(f"{self.declared.name}: {letter.reason}"))
-        if not await self._report(letter.stored, session, state, error):
-            return False
-        return await super()._store_dead_letter(letter, session)
+    async def _poll(self, registration: _Registration, jobs: TaskPool) -> WorkerNews:
+        request = PollAssignments(
+            registration.session.id, registration.accepted, frozenset(registration.cancelled_fences)
+        )
+        news = await self._feed.poll(request)
+        for assignment in news.cancelled:
+            registration.cancelled_fences.add(assignment.fence)
+            if assignment.fence in registration.attempts:
+                registration.attempts[assignment.fence].stop("the task was cancelled")
+            else:  # It was cancelled before it arrived here, but its slot must still be freed.
+                self._track(registration, assignment, _SkippedAttempt("unstarted"), jobs)
+        return news
 
-    async def _report(
+    async def _is_loop_responsive(self) -> bool:
+        with self._clock.timeout_at(self._clock.now() + LOOP_TIMEOUT):
+            await self._kernel.runtime.loop.probe()
+            return True
+        return False
+
+    # Attempts.
+
+    def _start(self, registration: _Registration, assignment: Assignment, jobs: TaskPool) -> None:
+        function = self._functions[assignment.name]
+        listener = _ProgressReporter(self._store, assignment, self._try_commit)
+        attempt: Attempt
+        if assignment.expires is not None and self._clock.wall() >= assignment.expires:
+            attempt = _SkippedAttempt("expired")
+        elif function.uses_process and self._children is not None:
+            attempt = self._children.attempt(function, assignment, listener)
+        else:
+            attempt = LocalAttempt(self._kernel, function, assignment, listener)
+        self._track(registration, assignment, attempt, jobs)
+
+    def _track(
+        self, registration: _Registration, assignment: Assignment, attempt: Attempt, jobs: TaskPool
+    ) -> None:
+        registration.attempts[assignment.fence] = attempt
+        self._leases.hold(attempt, f"task {assignment.name}", registration.session)
+        self._unreported += 1
+        jobs.start(self._run_attempt, registration, assignment, attempt)
+
+    async def _run_attempt(
         self,
-        stored: StoredEvent,
-        session: NodeSession,
-        state: Any,
-        data: bytes,
-        *,
-        is_held: bool = False,
-    ) -> Verdict | None:
-        record, name, now = decode_record(stored.record), self.declared.name, self._clock.wall()
-        report = ReportTask(
-            record.key, name, _serial(record), stored.position, state, now, data, is_held
-        )
-        return await self._commit(report, session)
+        _: trio.CancelScope,
+        registration: _Registration,
+        assignment: Assignment,
+        attempt: Attempt,
+    ) -> None:
+        try:
+            # A process that resumes after a long pause can get here before it has been cancelled.
+            is_too_late = bool(registration.session.lost)
+            end = AttemptEnd(AttemptOutcome("unstarted")) if is_too_late else await attempt.run()
+        finally:
+            self._leases.drop(attempt)
+        if assignment.fence not in registration.cancelled_fences:
+            self._log(assignment, end)
+        outcome = self._outcome_of(assignment, end)
+        report = FinishAttempt(assignment.id, assignment.name, assignment.fence, outcome)
+        # In a new history, the fencing number may belong to an unrelated attempt.
+        if registration.session.history == self._kernel.machines.history:
+            with self._kernel.machines.until_history_replaced():
+                await self._report(report)
+        del registration.attempts[assignment.fence]
+        registration.cancelled_fences.discard(assignment.fence)
+        if not registration.attempts:
+            registration.poll.cancel()
+        self._unreported -= 1
+        self._reported.unpark_all()
 
-    async def _commit(
-        self, operation: ClaimTask | ReportTask, session: NodeSession
-    ) -> Verdict | None:
-        """Commit an idempotent operation, or return None if this consumer must leave first."""
+    def _outcome_of(self, assignment: Assignment, end: AttemptEnd) -> AttemptOutcome:
+        outcome = end.outcome
+        if outcome.kind not in ("failed", "crashed"):
+            return outcome
+        delay = end.retry_delay
+        if delay is None and self._leases.stopping.is_reached:
+            # The shutdown itself may be the cause, so the task's own budgets aren't charged.
+            return msgspec.structs.replace(outcome, kind="interrupted", data=b"")
+        if delay is None:
+            backoff = self._functions[assignment.name].endpoint.options.retry_backoff
+            delay = backoff.jittered_delay(assignment.setbacks, self._random)
+        if not delay:
+            return outcome
+        return msgspec.structs.replace(outcome, retry_at=self._clock.wall() + delay)
+
+    def _log(self, assignment: Assignment, end: AttemptEnd) -> None:
+        outcome = end.outcome
+        if not outcome.error or end.retry_delay is not None:
+            return
+        log_event(
+            self._kernel.runtime.observe,
+            "warning" if outcome.kind == "interrupted" else "error",
+            "task.attempt_failed",
+            task=assignment.name,
+            id=assignment.id,
+            attempt=assignment.attempt,
+            outcome=outcome.kind,
+            error=outcome.error,
+            trace=assignment.span[:16],
+            traceback=outcome.traceback,
+            exc_info=end.exception,
+        )
+
+    async def _wait_reported(self) -> None:
+        while self._unreported:
+            await self._reported.park()
+
+    # Commands, all of which are idempotent.
+
+    async def _report(self, report: FinishAttempt) -> None:
+        """Commit an outcome however long that takes, because its slot is taken until then."""
         while True:
             try:
-                return (await self._tasks.submit([operation], TIMEOUT, session))[0]
+                return await self._commit(report)
             except MicroosError as error:
-                if isinstance(error, RejectedError):
-                    self._report_failure(self.declared.group, f"task {operation.id!r}: {error}")
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-            if self._has_stalled or (isinstance(operation, ClaimTask) and self._must_leave):
-                return None
+                self._report_problem(error)
+                await self._sleep(RETRY_DELAY)
+
+    async def _commit(self, operation: TaskOperation, session: NodeSession | None = None) -> None:
+        """Commit an operation, retrying until it is either applied or rejected."""
+        while True:
+            with suppress(UnavailableError, UncertainError):
+                await self._store.submit([operation], TIMEOUT, session)
+                return
+            await self._sleep(RETRY_DELAY)
+
+    async def _try_pause(self, request: PauseWorker, session: NodeSession) -> None:
+        await self._try_commit(request, session)  # Otherwise, the session's end has that effect.
+
+    async def _try_commit(
+        self, operation: TaskOperation, session: NodeSession | None = None
+    ) -> bool:
+        with suppress(MicroosError):
+            await self._store.submit([operation], TIMEOUT, session)
+            return True
+        return False
+
+    def _report_problem(self, error: MicroosError) -> None:
+        """Log each rejection once, rather than on every retry."""
+        if isinstance(error, RejectedError) and str(error) != self._problem:
+            self._problem = str(error)
+            observe = self._kernel.runtime.observe
+            log_event(observe, "warning", "task.worker_rejected", reason=self._problem)
+            self.has_registered.set()
+
+    async def _sleep(self, seconds: float) -> None:
+        await self._clock.sleep_until(self._clock.now() + seconds)
 
 
-def _serial(record: EventRecord) -> int:
-    return int(record.metadata[SERIAL])
+class _SkippedAttempt:
+    """An `Attempt` whose function isn't called."""
+
+    def __init__(self, kind: Literal["unstarted", "expired"]) -> None:
+        self._end = AttemptEnd(AttemptOutcome(kind))
+
+    async def run(self) -> AttemptEnd:
+        return self._end
+
+    def stop(self, reason: str) -> None:
+        pass
 
 
-def _pack(error: MicroosError) -> bytes:
-    return encode(error_to_frame(1, error, None))
+class _ProgressReporter:
+    """The `AttemptListener` that commits an attempt's latest news, at most once per interval."""
+
+    def __init__(
+        self,
+        store: TaskStore,
+        assignment: Assignment,
+        commit: Callable[[UpdateAttempt], Awaitable[bool]],
+    ) -> None:
+        self._kernel = store.kernel
+        self._assignment = assignment
+        self._commit = commit
+        self._progress: float | None = None
+        self._message = ""
+        self._is_overdue = False
+        self._has_news = False
+        self._is_sending = False
+
+    def on_progress(self, fraction: float, message: str) -> None:
+        self._progress = fraction
+        self._message = message
+        self._send_soon()
+
+    def on_overdue(self) -> None:
+        self._is_overdue = True
+        log_event(
+            self._kernel.runtime.observe,
+            "error",
+            "task.attempt_overdue",
+            task=self._assignment.name,
+            id=self._assignment.id,
+            advice=(
+                "the attempt has exceeded its timeout, but only a child process can be killed; "
+                'add timeouts to its blocking calls, or use executor="process"'
+            ),
+        )
+        self._send_soon()
+
+    def on_return(self) -> None:
+        pass
+
+    def _send_soon(self) -> None:
+        self._has_news = True
+        if not self._is_sending:
+            self._is_sending = Context().run(self._kernel.tasks.spawn, self._send)
+
+    async def _send(self) -> None:
+        clock = self._kernel.runtime.clock
+        assignment = self._assignment
+        while self._has_news:
+            self._has_news = False
+            update = UpdateAttempt(
+                assignment.id,
+                assignment.name,
+                assignment.fence,
+                self._progress,
+                self._message,
+                self._is_overdue,
+            )
+            if not await self._commit(update):
+                self._has_news = True
+            await clock.sleep_until(clock.now() + PROGRESS_INTERVAL)
+        self._is_sending = False
+
+
+def _propagate(error: Exception) -> NoReturn:
+    """Stop the node, because an exception in `_run_attempt` is a bug."""
+    raise error

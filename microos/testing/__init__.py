@@ -16,7 +16,7 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.testing._daemons import Process, Processes, eventually, free_port, processes
-    from microos.testing._delays import skip_delays
+    from microos.testing._delays import run_tasks, skip_delays
     from microos.testing._loopback import LocalCluster, nodes
     from microos.testing._sim.cluster import Cluster
     from microos.testing._sim.network import LinkFault
@@ -33,6 +33,7 @@ __all__ = [
     "free_port",
     "nodes",
     "processes",
+    "run_tasks",
     "skip_delays",
 ]
 

@@ -1,19 +1,86 @@
-"""Lets a test run delayed tasks without waiting for them."""
+"""Lets a test run its background tasks without sleeping."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from math import inf
 from typing import Any, overload
 
 from microos import aio, blocking
+from microos._base.arguments import require_seconds
+from microos._base.codec import encode
 from microos._cluster.consensus.batches import in_batches
 from microos._execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.task._machine import AdvanceTasks, TaskMachine
+from microos.task._commands import RescheduleTask, SettleDelayedEvents
+from microos.task._machine import TaskMachine
+from microos.task._record import id_of
+from microos.task._store import no_worker_message
+from microos.task._table import key_of
 from microos.testing._daemons import TIMEOUT
 from microos.testing._loopback import run_in
+
+POLL_INTERVAL = 0.01
+"""Seconds between checks of whether the queue is idle."""
+
+UNSERVED_TIMEOUT = 5.0
+"""Seconds after which `run_tasks` gives up on a task for which there is no worker."""
+
+
+@overload
+def run_tasks(node: aio.Node, *, timeout: float = ...) -> Awaitable[None]: ...
+@overload
+def run_tasks(node: blocking.Node, *, timeout: float = ...) -> None: ...
+def run_tasks(node: Any, *, timeout: float = TIMEOUT) -> Any:
+    """Let the cluster run every task that is due, and return once its queue is idle.
+
+    That includes the tasks that those tasks enqueue or unblock, but not those that are waiting for
+    a delay or a backoff. A task that fails doesn't raise here, so check its `result`. Await the
+    result unless the node has the blocking API. Cancelling the call has no side effects.
+
+    Args:
+        node: Any node of the cluster.
+        timeout: Seconds to wait. Defaults to 30.
+
+    Raises:
+        AssertionError: If the queue isn't idle in time, or no node declares a task that is due.
+        NoQuorumError: If the cluster has no leader.
+
+    Example:
+        >>> mailer = microos.Service("mailer")
+        >>> sent = []
+        >>> @mailer.task
+        ... async def remind(name: str) -> None:
+        ...     sent.append(name)
+        >>> async with microos.testing.nodes(1, mailer) as (worker,):
+        ...     _ = await worker.tasks.enqueue(remind, "Ann")
+        ...     await microos.testing.run_tasks(worker)
+        >>> sent
+        ['Ann']
+    """
+    require_seconds("timeout", timeout)
+    return run_in(node, _run_tasks(handle_of(node), timeout))
+
+
+async def _run_tasks(node: Node, timeout: float) -> None:
+    features = features_of(node)
+    clock = features.kernel.runtime.clock
+    deadline = clock.now() + timeout
+    while True:
+        summary = await features.task_inspector.summarize_all(TIMEOUT)
+        busy = [each for each in summary.counts if each.queued or each.running]
+        if not (busy or summary.has_due):
+            return
+        # A worker whose event loop is blocked withdraws for a moment, so don't give up at once.
+        is_late = clock.now() >= deadline
+        for each in busy:
+            has_waited = is_late or summary.now - each.queued_since > UNSERVED_TIMEOUT
+            if each.queued and not each.has_workers and has_waited:
+                raise AssertionError(no_worker_message(each.name))
+        if is_late:
+            names = ", ".join(each.name for each in busy)
+            raise AssertionError(f"the queue is still busy after {timeout:g} s, with {names}")
+        await clock.sleep_until(clock.now() + POLL_INTERVAL)
 
 
 @overload
@@ -48,16 +115,23 @@ def skip_delays(node: Any) -> Any:
 
 
 async def _skip_delays(node: Node) -> list[str]:
-    log, machine = features_of(node).kernel.log, features_of(node).task_store.machine
+    log = features_of(node).kernel.log
+    store = features_of(node).task_store
     if not log.is_local:
         raise ValueError(f"node {node.name} doesn't store tasks; pass a voter to skip_delays")
     await log.barrier(timeout=TIMEOUT)
-    delayed = {id: task for id, task in machine.due(inf) if task.time}
-    for ids in in_batches(delayed, lambda each: (each.encode(),)):
-        now, postponed = (
-            features_of(node).kernel.runtime.clock.wall(),
-            tuple((id, 0.0) for id in ids),
-        )
-        command = AdvanceTasks(now, machine.quota, machine.result_ttl, postponed=postponed)
-        await log.execute(TaskMachine, command, timeout=TIMEOUT)
-    return [id for id, task in delayed.items() if not task.is_event]
+    table = store.machine.tasks
+    tasks = {key: table[key] for key in map(key_of, table.delayed_tasks)}
+    # A blocked task isn't due before its dependencies, so it comes last.
+    tasks |= {key: table[key] for key in store.machine.dependencies.state.unmet}
+    requests = [
+        RescheduleTask(id_of(key), task.name, None)
+        for key, task in tasks.items()
+        if task.state != "retrying" and task.due is not None
+    ]
+    events = [(key_of(entry), 0.0) for entry in table.delayed_events]
+    for part in in_batches(requests, lambda each: (encode(each),)):
+        await store.submit(part, TIMEOUT)
+    for due in in_batches(events, lambda each: (encode(each),)):
+        await log.execute(TaskMachine, SettleDelayedEvents(postponed=tuple(due)), timeout=TIMEOUT)
+    return [request.id for request in requests]

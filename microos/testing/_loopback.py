@@ -50,12 +50,15 @@ class LocalCluster(list[N], AccountAccess):
     def environment(self) -> dict[str, str]:
         """The environment variables that make an application join this cluster as a client."""
         nodes = [handle_of(node) for node in self]
+        settings = features_of(nodes[0]).kernel.settings
         variables = {
             "MICROOS_CLIENT": "true",
             "MICROOS_CLUSTER": nodes[0].cluster,
             "MICROOS_SEEDS": ",".join(node.address for node in nodes),
+            "MICROOS_TASK__EXECUTOR": settings.task.executor,
+            "MICROOS_TASK__SCHEDULES": str(settings.task.schedules).lower(),
         }
-        secret = features_of(nodes[0]).kernel.settings.secret
+        secret = settings.secret
         return variables if secret is None else {**variables, "MICROOS_SECRET": secret}
 
 
@@ -64,7 +67,7 @@ class nodes:
 
     Entering the block waits until all nodes are ready and have discovered each other, and returns
     them as a `LocalCluster`. The nodes are named `n0`, `n1` and so on. They support durable buckets
-    even though they have no data directory.
+    even though they have no data directory, and run `def` tasks in threads, so that mocks work.
 
     With `async with`, the nodes have the API of the running library, asyncio or trio, and
     `async def` handlers run in your event loop. With `with`, the nodes have the blocking API, and
@@ -81,6 +84,7 @@ class nodes:
         policy: The allow rules to enforce, as a mapping from resource patterns to the scope that
             grants access. The scope `*` admits every account, and an empty string admits everyone.
             By default, no policy is enforced.
+        schedules: Whether the services' cron schedules enqueue their tasks. Defaults to False.
 
     Example:
         >>> shop = microos.Service("shop")
@@ -99,11 +103,14 @@ class nodes:
         settings: Settings | None = None,
         accounts: Accounts | None = None,
         policy: Policy | None = None,
+        schedules: bool = False,
     ) -> None:
         self._services = services
         self._accounts, self._policy = accounts, policy
         self._has_auth = accounts is not None or policy is not None
-        settings = (settings or Settings.local()).replace(kv={"require_data_dir": False})
+        settings = (settings or Settings.local()).replace(
+            kv={"require_data_dir": False}, task={"executor": "thread", "schedules": schedules}
+        )
         if self._has_auth and settings.secret is None and not uses_tokens(settings):
             settings = settings.replace(secret=generate_secret())
         self._settings = [

@@ -36,6 +36,7 @@ def cluster(
     timeout: float = SCENARIO_TIMEOUT,
     accounts: Accounts | None = None,
     policy: Policy | None = None,
+    schedules: bool = False,
     backend: Literal["asyncio", "trio"] | None = None,
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
     """Return a decorator that runs an async test function against a simulated cluster.
@@ -55,6 +56,7 @@ def cluster(
         timeout: Seconds of virtual time after which the test fails. Defaults to 600.
         accounts: The accounts to create, as for `nodes`. There are none by default.
         policy: The allow rules to enforce, as for `nodes`. By default, no policy is enforced.
+        schedules: Whether the services' cron schedules enqueue their tasks. Defaults to False.
         backend: The library that runs the test and the services. By default, each of the two runs
             under asyncio, unless its functions refer to trio.
 
@@ -79,7 +81,7 @@ def cluster(
     if backend not in (None, "asyncio", "trio"):
         raise ValueError(f"backend must be 'asyncio' or 'trio', got {backend!r}")
     has_auth = accounts is not None or policy is not None
-    settings = settings or Settings.local()
+    settings = (settings or Settings.local()).replace(task={"schedules": schedules})
     if has_auth and settings.secret is None and not uses_tokens(settings):
         settings = settings.replace(secret=SECRET)
 

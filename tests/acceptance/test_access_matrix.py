@@ -62,10 +62,8 @@ from microos.auth._messages import (
 )
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
 from microos.event._group_machine import (
-    AuditTaskAction,
     CommitOffsets,
     DeleteGroup,
-    EventOperator,
     GroupMachine,
     JoinGroup,
     ReportFailures,
@@ -81,7 +79,17 @@ from microos.ring.entry import name_of
 from microos.ring.epochs import DecommissionOwners
 from microos.rpc.messages import APPLICATION
 from microos.service import Service
-from microos.task._machine import ClaimTask, DelayEvent, ReportTask, TaskBatch, TaskMachine
+from microos.task._audit import AuditTaskAction, TaskAuditMachine
+from microos.task._commands import (
+    AttemptOutcome,
+    DelayEvent,
+    FinishAttempt,
+    FunctionSpec,
+    RegisterWorker,
+    TaskBatch,
+    UpdateAttempt,
+)
+from microos.task._machine import TaskMachine
 from microos.task._schedules import AdvanceSchedule, ScheduleSpec
 from microos.trace._traces import ids_with_prefix
 from tests.acceptance.test_admission import SETTINGS, form_cluster
@@ -211,7 +219,7 @@ def table(node: Node) -> Any:
 
 TABLE = {"database": "shop", "table": SECRET}
 DEAD = "orders.dlq"
-TASK, TASK_TOPIC = microos.remote("shop.echo", returns=str), "microos.task.shop.echo"
+TASK = microos.remote("shop.echo", returns=str)
 
 RESOURCES = [
     bucket(f"{SECRET}-memory"),
@@ -307,19 +315,20 @@ RESOURCES = [
             lambda node: node.tasks.get(SECRET).status(),
             lambda node: node.tasks.get(SECRET).result(),
             lambda node: node._features.task_inspector.summarize(2.0),
-            lambda node: node._features.task_inspector.search(TASK.name, None, 500, 2.0),
-            lambda node: node._features.task_inspector.read_task(SECRET, 2.0),
-            lambda node: node.events.search(TASK_TOPIC),
-            lambda node: node.events.search("microos.task.**"),
+            lambda node: node.tasks.get(SECRET, TASK).result(),
+            lambda node: node.tasks.search(TASK, limit=500),
+            lambda node: node.tasks.get(SECRET).details(),
         ],
         [
             lambda node: node.tasks.enqueue(TASK, ""),
             lambda node: node.tasks.get(SECRET, TASK).cancel(),
             lambda node: node.tasks.get(SECRET, TASK).retry(),
-            lambda node: node.events.retry(TASK_TOPIC),
+            lambda node: node.tasks.get("absent", TASK).delete(),
+            lambda node: node.tasks.get(SECRET, TASK).reschedule(),
         ],
         {
-            "event.search": {"topic": TASK_TOPIC},
+            "task.bulk": {"action": "retry", "name": TASK.name, "state": "failed"},
+            "task.delete": {"id": f"{SECRET}-3"},
             **dict.fromkeys(("task.list", "task.counts", "task.schedules"), {}),
             **dict.fromkeys(("task.show", "task.cancel", "task.retry"), {"id": SECRET}),
         },
@@ -480,11 +489,6 @@ RAW_REQUESTS: list[Probe] = [
     lambda node: submit(
         node, GroupMachine, JoinGroup("own", 1, 0, node.name, ("**",), 0, "web", node.id)
     ),
-    lambda node: submit(
-        node,
-        GroupMachine,
-        JoinGroup("own", 1, 0, node.name, ("microos.task.web.own",), 0, "web", node.id),
-    ),
     lambda node: submit(node, GroupMachine, CommitOffsets("readers", 1, 0, ())),
     lambda node: submit(node, GroupMachine, DeleteGroup("readers")),
     lambda node: request(node, "microos.event.dead_letter", ["readers", SECRET, 1, 0, 1, ""]),
@@ -539,31 +543,25 @@ OWN_SESSION_COMMANDS = "AnnounceClient ReleaseLock CancelAcquire LeaveGroup".spl
 """Commands that only affect what belongs to the client's own session, so no rule applies."""
 
 
-def forge_task_event(node: Node) -> bytes:
-    return encode(EventRecord(TASK_TOPIC, SECRET, "", 0, "web", b""))
-
-
 def operate(node: Node, operation: Any) -> Any:
-    return submit(node, TaskMachine, TaskBatch((operation,)))
+    return submit(node, TaskMachine, TaskBatch((operation,), 0.0))
 
 
+FORGED_EVENT = encode(EventRecord("microos.node.joined", SECRET, "", 0, "web", b""))
 SCHEDULE = AdvanceSchedule(
     f"shop.{SECRET}_job", None, ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0), 0.0, 1e11
 )
 WORKER_REQUESTS: list[Probe] = [
     lambda node: submit(node, TaskMachine, SCHEDULE),
     lambda node: node._features.task_inspector.read_schedule(SCHEDULE.name, 2.0),
-    lambda node: operate(node, ClaimTask(SECRET, TASK.name, 1, 1, 1, False)),
-    lambda node: operate(node, ReportTask(SECRET, TASK.name, 1, 1, "succeeded", 0.0, b"")),
-    lambda node: operate(node, DelayEvent(forge_task_event(node), 1.0, False)),
-    lambda node: submit(node, EventMachine, PublishEvents((forge_task_event(node),))),
+    lambda node: operate(node, RegisterWorker(1, node.id, node.name, (FunctionSpec(TASK.name),))),
+    lambda node: operate(node, RegisterWorker(1, "another", node.name, ())),
+    lambda node: operate(node, FinishAttempt(SECRET, TASK.name, 1, AttemptOutcome("succeeded"))),
+    lambda node: operate(node, UpdateAttempt(SECRET, TASK.name, 1, 0.5, "", False)),
+    lambda node: operate(node, DelayEvent(FORGED_EVENT, 1.0, False)),
+    lambda node: submit(node, EventMachine, PublishEvents((FORGED_EVENT,))),
     lambda node: submit(
-        node, GroupMachine, JoinGroup(f"{TASK_TOPIC}2", 1, 0, node.name, ("a",), 0, "web", node.id)
-    ),
-    lambda node: submit(
-        node,
-        GroupMachine,
-        AuditTaskAction(TASK_TOPIC, "cancel task", "t", EventOperator(0.0, "root", node.name)),
+        node, TaskAuditMachine, AuditTaskAction(0.0, "root", node.name, "cancel", TASK.name, "t")
     ),
     lambda node: submit(node, GroupMachine, ReportFailures("readers", (), (1,))),
 ]
@@ -633,6 +631,7 @@ class Matrix:
         await node.tasks.enqueue(
             microos.remote(SCHEDULE.name, returns=str), id=f"{SECRET}-2", delay=1e6
         )
+        await node.tasks.enqueue(TASK, SECRET, id=f"{SECRET}-3")
         await submit(node, TaskMachine, SCHEDULE)
         for value in ("", SECRET):
             await node.config.set(SECRET, value)
@@ -912,6 +911,12 @@ def transports(operation: AdminOperation) -> list[type[AdminCaller]]:
 async def invoke(operation: AdminOperation, caller: AdminCaller, arguments: Any) -> Any:
     """Run an operation, and return its result or the items that it streams within a second."""
     items: list[Any] = []
+    if operation.name == "task.delete":
+        try:
+            return await operation.invoke(caller, arguments)
+        finally:
+            with on_behalf_of(None), suppress(UnauthorizedError):
+                await caller.node.tasks.enqueue(TASK, SECRET, id=arguments["id"])
     if operation.name in ("unlock", "task.cancel", "task.retry"):
         with suppress(ConflictError):  # See `force_release`.
             await operation.invoke(caller, arguments)

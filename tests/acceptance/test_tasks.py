@@ -1,9 +1,8 @@
-"""Background tasks under crashes, partitions, lost events and changed code."""
+"""Background tasks under crashes, partitions, full quotas and changed code."""
 
 from __future__ import annotations
 
 import random
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -12,7 +11,7 @@ import pytest
 import trio
 
 import microos
-from microos import LimitError, MicroosError, RejectedError, Service, Settings, UnavailableError
+from microos import MicroosError, RejectedError, Service, Settings
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._base import limits
@@ -20,7 +19,8 @@ from microos._base.codec import encode
 from microos.errors import UnauthorizedError, UncertainError
 from microos.event._record import EventRecord
 from microos.settings import ShutdownSettings
-from microos.task._machine import DelayEvent
+from microos.task._assignments import AssignmentFeed, PollAssignments
+from microos.task._commands import DelayEvent
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.log_events import is_logged
@@ -29,7 +29,6 @@ from tests.spans import trace_id_of
 
 pytestmark = pytest.mark.sim
 
-GROUP = "microos.task.mailer.send"
 send = microos.remote("mailer.send", returns=int)
 
 
@@ -97,7 +96,7 @@ def test_every_acknowledged_task_finishes_despite_crashes_and_partitions(seed: i
     run_cluster(scenario, 4, first=3, seed=seed, services=services)
 
 
-def test_a_leader_that_crashes_right_after_publishing_causes_no_duplicates() -> None:
+def test_a_leader_that_crashes_right_after_publishing_an_event_causes_no_duplicates() -> None:
     runs: list[int] = []
 
     async def scenario(cluster: Cluster) -> None:
@@ -122,26 +121,21 @@ def test_a_leader_that_crashes_right_after_publishing_causes_no_duplicates() -> 
 
         assert await handle.result(timeout=30.0) == 2
         await cluster.sleep(5.0)
-        assert len(await other.events.search(GROUP)) == 2
         assert runs == [1]
         assert [event.value for event in await other.events.search()] == ["call Ann"]
 
     run_cluster(scenario, 4, first=3, services=on_machine(3, [mailer(runs)]))
 
 
-def test_tasks_outlive_their_events_and_results_expire() -> None:
+def test_tasks_wait_for_a_worker_and_results_expire() -> None:
     runs: list[int] = []
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        await node.events.retention(seconds=2)
         now, cancelled = [await node.tasks.enqueue(send, n, id=f"t{n}") for n in (1, 2)]
         late = await node.tasks.enqueue(send, 3, delay=40.0)
-        for _ in range(8):
-            await cluster.sleep(1.0)
-            await node.events.topic("noise").publish(0)
-        assert await node.events.search(GROUP) == []
+        await cluster.sleep(8.0)
         assert "unknown task 'mailer.send'" in (await now.status()).error
         await cluster.sleep(15.0)
         assert sum(is_logged(note.what, "task.task_unknown") for note in cluster.notes) == 1
@@ -153,6 +147,8 @@ def test_tasks_outlive_their_events_and_results_expire() -> None:
         assert await late.result(timeout=40.0) == 6
         with pytest.raises(RejectedError, match="no task with the ID 't1'"):
             await now.status()
+        with pytest.raises(UncertainError, match="no task with the ID 't1'"):
+            await now.result()  # It has run, so this must not be a rejection.
         assert await (await node.tasks.enqueue(send, 4, id="t1")).result() == 8
         assert runs == [1, 3, 4]
 
@@ -179,88 +175,17 @@ def test_a_task_whose_signature_changed_is_kept_until_it_is_retried() -> None:
             with pytest.raises(RejectedError, match=r"language.*different signature"):
                 await handle.result()
         await cluster.sleep(10.0)
-        letters = {each.key: each for each in await node.events.dead_letters(GROUP)}
-        assert letters["t1"].value["p"] == [1]
+        assert (await handles[0].details()).arguments == {0: 1}
 
         await cluster.stop(1)
         deployed[0] = mailer(runs)
         cluster.start(1, client=True)
-        assert await node.events.retry_one(GROUP, letters["t1"].id)
-        await cluster.wait_until(lambda: runs == [1], within=20.0)
-        assert await handles[1].retry()
+        assert await node.tasks.retry_all(stub) == 2
         assert [await handle.result() for handle in handles] == [2, 4]
-        assert await node.events.retry_one(GROUP, letters["t2"].id)
-        await cluster.sleep(1.0)
         assert runs == [1, 2]
 
     settings = Settings.local(task={"result_ttl": 5.0})
     run_cluster(scenario, 2, first=1, seeds=1, settings=settings, services=on_machine(1, deployed))
-
-
-def test_attempts_timeouts_concurrency_and_the_tools_for_failing_events() -> None:
-    service, started, running = Service("mailer"), Counter[str](), [0]
-
-    @service.task(attempts=3, timeout=2.0, concurrency=2)
-    async def send(kind: str) -> str:
-        started[kind] += 1
-        running.append(running[-1] + 1)
-        try:
-            await trio.sleep(9.0 if kind == "slow" else 0.1)
-        finally:
-            running.append(running[-1] - 1)
-        if kind in ("skipped", "cancelled") or (kind == "flaky" and started[kind] < 3):
-            raise ConnectionError
-        with microos.span("inside") as span:
-            return trace_id_of(span)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[0]
-        with microos.span("checkout") as span:
-            skipped, cancelled, flaky, slow = [
-                await node.tasks.enqueue(send, kind, id=kind)
-                for kind in ("skipped", "cancelled", "flaky", "slow")
-            ]
-        await cluster.sleep(0.6)
-        failing = {each.key: each for each in await node.events.failing(GROUP)}
-        assert (await skipped.status()).state == "retrying"
-        assert await node.events.skip(GROUP, failing["skipped"].id)
-        assert await cancelled.cancel() and not await slow.cancel()
-
-        assert await flaky.result() == trace_id_of(span)
-        with pytest.raises(UnavailableError, match=r"timed out.*`Service\.task`"):
-            await slow.result()
-        assert (await skipped.status()).state == "cancelled"
-        assert (await slow.status()).attempts == 3
-        assert started == {"skipped": 1, "cancelled": 1, "flaky": 3, "slow": 3}
-        assert max(running) == 2
-
-    run_cluster(scenario, 1, services=lambda _: [service])
-
-
-def test_a_full_quota_evicts_anonymous_results_and_then_rejects_tasks() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[0]
-        named = await node.tasks.enqueue(send, 0, id="named")
-        for number in range(30):
-            assert await (await node.tasks.enqueue(send, number)).result() == 2 * number
-        waiting = []
-        with pytest.raises(LimitError, match=r"`task\.quota`"):
-            while True:
-                waiting.append(await node.tasks.enqueue(send, 1, delay=3600.0))
-        assert await named.result() == 0
-        assert any(is_logged(note.what, "task.task_results_evicted") for note in cluster.notes)
-
-        await cluster.sleep(1.0)
-        last = node.tasks._store.changed
-        await cluster.sleep(70.0)
-        assert not last.is_set(), "waiting tasks cause no commands"
-        assert await waiting[0].cancel()
-        await node.tasks.enqueue(send, 1, delay=3600.0)
-
-    settings = Settings.local(task={"quota": 4 * limits.KIB})
-    run_cluster(scenario, 1, settings=settings, services=lambda _: [mailer([])])
 
 
 def test_a_topic_at_its_quota_holds_back_only_its_own_delayed_events() -> None:
@@ -280,26 +205,6 @@ def test_a_topic_at_its_quota_holds_back_only_its_own_delayed_events() -> None:
     run_cluster(scenario, 1, services=lambda _: [mailer([])])
 
 
-def test_oversized_arguments_and_results_are_rejected_without_retries() -> None:
-    service = Service("mailer")
-
-    @service.task
-    async def double(data: bytes) -> bytes:
-        return 2 * data
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        with pytest.raises(LimitError, match="pass its key instead"):
-            await cluster[0].tasks.enqueue(double, bytes(limits.TASK_VALUE_MAX))
-        handle = await cluster[0].tasks.enqueue(double, bytes(limits.TASK_VALUE_MAX // 2))
-        with pytest.raises(LimitError, match="return its key instead"):
-            await handle.result(timeout=10.0)
-        status = await handle.status()
-        assert status.attempts == 1 and "signature" not in status.error
-
-    run_cluster(scenario, 1, services=lambda _: [service])
-
-
 def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -310,7 +215,7 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
         with producer._kernel.telemetry.recorder.span("internal", "checkout") as span:
             handle = await producer.tasks.enqueue(send, 1, delay=45.0)
         machines = [node.tasks._store.machine for node in cluster.nodes]
-        assert [len(machine) for machine in machines] == [1, 0, 0]
+        assert [len(machine.tasks) for machine in machines] == [1, 0, 0]
 
         due, changed = (await handle.status()).due, member.tasks._store.changed
         await cluster.sleep(43.0)
@@ -318,7 +223,7 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
         assert await handle.result() == 2
         # Polling would delay the task or its result by up to one interval.
         assert 0 <= member._kernel.runtime.clock.wall() - due < 0.1
-        assert [len(machine) for machine in machines] == [1, 0, 0]
+        assert [len(machine.tasks) for machine in machines] == [1, 0, 0]
 
         spans = (await member.traces.read(trace_id_of(span))).spans
         enqueued, run = (each for each in spans if each.fields.get("task") == handle.id)
@@ -326,20 +231,6 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
         assert (run.name, run.node, run.parent) == ("mailer.send", worker.name, enqueued.id)
 
     run_cluster(scenario, 3, first=1, seeds=1, services=on_machine(1, [mailer([])]))
-
-
-def test_a_stream_of_single_tasks_is_delivered_in_batches() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[cluster.leader()]
-        group = node._kernel.log.group
-        assert group is not None
-        before = group.machines.applied
-        handles = [await node.tasks.enqueue(send, number) for number in range(50)]
-        assert await handles[-1].result() == 98
-        assert group.machines.applied - before < 3 * len(handles)
-
-    run_cluster(scenario, 3, services=on_machine(0, [mailer([])]))
 
 
 def test_a_backup_without_events_restores_scheduled_and_queued_tasks() -> None:
@@ -390,6 +281,15 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
 
         assert await handle.result(timeout=30.0) == 2
         assert runs == [1, 1]
+        assert [each.outcome for each in (await handle.details()).history] == [
+            "interrupted",
+            "succeeded",
+        ]
+        (session,) = cluster[0].tasks._store.machine.workers.offers["mailer.send"]
+        with pytest.raises(UnauthorizedError, match="belongs to another node"):
+            await AssignmentFeed(cluster[1].tasks._store).poll(
+                PollAssignments(session, 0, frozenset())
+            )
 
         await cluster[1].tasks.enqueue(send, 3, id="later", delay=3600.0)
         kernel = cluster[1]._kernel
@@ -405,83 +305,6 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
     run_cluster(scenario, 4, first=0, settings=SETTINGS, services=services)
 
 
-def test_a_long_task_does_not_stall_a_partition_that_is_moving_to_a_new_worker() -> None:
-    service = Service("mailer")
-
-    @service.task
-    async def wait(seconds: float) -> None:
-        await trio.sleep(seconds)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        tasks, groups = cluster[0].tasks, cluster[0].events._parts.consumer_groups.machine.groups
-        for _ in range(20):
-            await tasks.enqueue(wait, 20.0)
-        await cluster.sleep(1.0)
-        cluster.start(1, client=True)
-        await cluster.ready()
-        for handle in [await tasks.enqueue(wait, 0.0) for _ in range(40)]:
-            await handle.result(timeout=2.0)
-
-        partitions = groups["microos.task.mailer.wait"].partitions
-        assert any(each.next for each in partitions)
-        await cluster.wait_until(lambda: not any(each.next for each in partitions), within=25.0)
-
-    run_cluster(scenario, 2, first=1, seeds=1, services=lambda _: [service])
-
-
-def test_attempts_are_limited_even_if_the_event_expires_between_them() -> None:
-    service, runs = Service("mailer"), list[int]()
-
-    @service.task(attempts=7)
-    async def send(number: int) -> int:
-        runs.append(number)
-        raise ConnectionError
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[0].events.retention(seconds=10)
-        handle = await cluster[0].tasks.enqueue(send, 1)
-        for _ in range(20):
-            await cluster.sleep(4.0)
-            await cluster[0].events.topic("noise").publish(0)
-
-        status = await handle.status()
-        assert (status.state, status.attempts, len(runs)) == ("failed", 7, 7)
-        assert "ConnectionError" in status.error
-
-    run_cluster(scenario, 1, services=lambda _: [service])
-
-
-def test_a_stale_dead_letter_does_not_repeat_a_task_that_has_succeeded() -> None:
-    service, runs = Service("mailer"), list[int]()
-
-    @service.task
-    async def send(number: int) -> int:
-        runs.append(number)
-        if len(runs) == 1:
-            raise RejectedError("no such file: \udce9.pdf")  # As `os.listdir` decodes Latin-1.
-        return number
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[0]
-        handle = await node.tasks.enqueue(send, 1)
-        with pytest.raises(RejectedError, match="no such file"):
-            await handle.result()
-        assert await handle.retry() and await handle.result() == 1
-        await cluster.sleep(4.0)
-
-        assert await node.events.retry(GROUP) == 1
-        await cluster.sleep(1.0)
-        (letter,) = await node.events.dead_letters(GROUP)
-        assert "has expired" in letter.error
-        assert runs == [1, 1]
-
-    settings = Settings.local(task={"result_ttl": 2.0})
-    run_cluster(scenario, 1, settings=settings, services=lambda _: [service])
-
-
 def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -492,7 +315,7 @@ def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually()
             await cluster.sleep(1.0)
             await node.events.topic("noise").publish(0)
 
-        assert len(node.tasks._store.machine) == 0
+        assert len(node.tasks._store.machine.tasks) == 0
 
     run_cluster(scenario, 1)
 
@@ -544,26 +367,3 @@ def test_a_delayed_event_is_forwarded_with_its_publishers_rights_and_no_others()
 
     services = [[], [Service("web")], [bank]]
     run_cluster(scenario, 3, first=0, settings=SETTINGS, services=services.__getitem__)
-
-
-def test_skipping_a_tasks_event_requires_the_right_to_cancel_the_task() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        node = cluster[0]
-        handle = await node.tasks.enqueue(send, 1)
-        await node.auth.accounts.create("root", scopes=["microos:admin"])
-        secret = await node.auth.accounts.create("ops", scopes=["microos:event:write"])
-        token = (await node.auth.issue("ops", secret)).access_token
-        await node.auth.policy.allow("task.read/*", scope="")
-        await node.auth.policy.allow("task.write/*", scope="microos:admin")
-        await node.auth.policy.set_mode("enforce")
-        await cluster.sleep(3.0)
-        (failing,) = await node.events.failing(GROUP)
-
-        caller = AdminCaller(node, node._kernel.runtime.clock, node._kernel.access, 5.0, token)
-        with pytest.raises(UnauthorizedError, match=r"task\.write/mailer\.send"):
-            await operations()["event.skip"].invoke(caller, {"group": GROUP, "id": failing.id})
-        assert (await handle.status()).state != "cancelled"
-
-    service = mailer([], 1.0, timeout=0.1)
-    run_cluster(scenario, 1, first=0, settings=SETTINGS, services=lambda _: [service])

@@ -64,6 +64,7 @@ PATIENCE = 60.0
 """Seconds to wait for anything that must happen. Only a failing test waits this long."""
 
 SETTINGS = patient_preset(PATIENCE).replace(
+    task={"executor": "thread"},  # The tests' functions are closures.
     secret=generate_secret(),
     raft={"heartbeat_interval": 0.03},
     rpc={"timeout": PATIENCE},

@@ -77,6 +77,56 @@ async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App)
         await node.tasks.enqueue(crash, at=datetime.now(UTC).replace(tzinfo=None))
 
 
+async def test_tasks_can_be_chained_replaced_stopped_and_inspected(app: App) -> None:
+    reports = Service("reports")
+    events: list[str] = []
+
+    @reports.task(name="part")
+    async def renamed(number: int) -> int:
+        return number
+
+    @reports.task
+    async def total(ids: list[str]) -> int:
+        tasks = microos.current_node().tasks
+        return sum([await tasks.get(id, renamed).result() for id in ids])
+
+    @reports.task(timeout=PATIENCE)
+    async def endless() -> None:
+        microos.current_task().report_progress(0.25, "waiting")
+        try:
+            while True:  # A thread stops when an operation fails.
+                await microos.current_node().kv.bucket("reports").get("ready")
+                await app.sleep(0.01)
+        finally:
+            events.append(f"stopped {microos.current_task().id}")
+
+    node = await app.open(reports)
+    first = await node.tasks.enqueue(renamed, 1, id="first", delay=3600)
+    second = await node.tasks.enqueue(renamed, 2, priority=5)
+    chord = await node.tasks.enqueue(total, [first.id, second.id], after=[first, second.id])
+    assert await second.result(timeout=PATIENCE) == 2
+    details = await chord.details()
+    assert (details.status.state, details.after) == ("blocked", ["first"])
+
+    assert first.created and not (await node.tasks.enqueue(renamed, 5, id="first")).created
+    assert (await node.tasks.enqueue(renamed, 10, id="first", delay=60, replace=True)).created
+    assert await first.reschedule()
+    assert await chord.result(timeout=PATIENCE) == 12
+    assert {each.id for each in await node.tasks.search("reports.part")} == {first.id, second.id}
+
+    running = await node.tasks.enqueue(endless, id="endless")
+
+    async def has_reported() -> bool:
+        return (await running.status()).progress == 0.25
+
+    await app.eventually(has_reported)
+    assert await running.cancel()
+    await app.eventually(lambda: events == ["stopped endless"])
+    with pytest.raises(RemoteError, match="was cancelled"):
+        await running.result()
+    assert await node.tasks.delete_all(renamed, state="succeeded") == 2
+
+
 async def test_delayed_events_are_published_when_they_are_due(app: App) -> None:
     node = await app.open()
     reminders = node.events.topic("reminder", Order)

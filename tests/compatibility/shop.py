@@ -61,7 +61,7 @@ def confirm(placed: Order) -> None:
     handled.put(placed)
 
 
-@mailer.task
+@mailer.task(executor="thread")
 def send_receipt(placed: Order) -> str:
     return f"receipt for {placed.item}"
 

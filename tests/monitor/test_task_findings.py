@@ -11,7 +11,7 @@ import microos
 from microos import LimitError, Service, Settings
 from microos._node.node import Node
 from tests.acceptance.test_admission import SETTINGS, form_cluster
-from tests.acceptance.test_tasks import GROUP, mailer, on_machine, send
+from tests.acceptance.test_tasks import mailer, on_machine, send
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
@@ -40,7 +40,7 @@ def test_waiting_tasks_are_a_backlog_but_running_ones_are_not() -> None:
         queued = await node.tasks.enqueue(send, 2)
         unknown = await node.tasks.enqueue(microos.remote("mailer.old", returns=int))
         await cluster.sleep(25.0)
-        backlogs = ["task_backlog mailer.send", "task_backlog mailer.old"]
+        backlogs = ["task_backlog mailer.old", "task_backlog mailer.send"]
         assert await found(node) == await found(cluster[3]) == backlogs
         assert sum(is_logged(note.what, "task.task_unknown") for note in cluster.notes) == 1
 
@@ -70,9 +70,6 @@ def test_a_failed_task_is_reported_until_it_has_been_dealt_with() -> None:
 
         await node.tasks.enqueue(send, id="failed")
         await assert_reported()
-        await node.events.discard(GROUP)
-        assert await found(node) == []
-
         await node.tasks.get("failed").retry()
         await assert_reported()
         await node.tasks.get("failed").retry()
@@ -80,15 +77,13 @@ def test_a_failed_task_is_reported_until_it_has_been_dealt_with() -> None:
 
         held = await node.tasks.enqueue(stub, "an argument too many")
         await assert_reported()
-        await node.events.discard(GROUP)
-        await assert_reported()
-        await held.cancel()
+        await held.delete()
         assert await found(node) == []
 
     run_cluster(scenario, 3, services=on_machine(0, [service]))
 
 
-def test_a_full_quota_and_the_schedule_that_it_stops_are_reported() -> None:
+def test_a_function_that_has_used_up_its_share_is_reported_and_stops_no_schedule() -> None:
     service = Service("mailer")
 
     @service.task
@@ -103,6 +98,7 @@ def test_a_full_quota_and_the_schedule_that_it_stops_are_reported() -> None:
         node = cluster[0]
         for _ in range(12):
             await (await node.tasks.enqueue(echo, "x" * 100_000)).result()
+        await cluster.sleep(30.0)
         assert await found(node) == []  # These results can be evicted.
 
         for size in 100_000, 10_000, 1000, 0:
@@ -110,10 +106,35 @@ def test_a_full_quota_and_the_schedule_that_it_stops_are_reported() -> None:
                 while True:
                     await node.tasks.enqueue(echo, "x" * size, delay=3600)
         await cluster.sleep(125.0)
-        assert await found(node) == ["task_quota", "schedule_overdue mailer.digest"]
+        assert await found(node) == ["task_quota"]
+        assert await node.tasks.search(digest, state="succeeded")
 
     settings = Settings.local(task={"quota": 1 << 20})
     run_cluster(scenario, 3, services=on_machine(0, [service]), settings=settings)
+
+
+def test_a_schedule_that_a_corrected_clock_has_paused_and_a_shrunken_window_are_reported() -> None:
+    service = Service("mailer")
+
+    @service.cron("* * * * * *")
+    async def digest() -> None: ...
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(5.0)
+        cluster.shift_wall_clock(0, 7200.0)
+        await cluster.sleep(3.0)
+        cluster.shift_wall_clock(0, -7200.0)
+        await cluster.sleep(3.0)
+        assert "schedule_paused mailer.digest" in await found(cluster[0])
+
+        for number in range(30):
+            await (await cluster[0].tasks.enqueue(digest, id=f"d-{number}")).result()
+        assert "task_ids_forgotten" in await found(cluster[0])
+        assert any(is_logged(note.what, "task.task_ids_forgotten") for note in cluster.notes)
+
+    settings = Settings.local(task={"quota": 4096, "remembered_ids": 10})
+    run_cluster(scenario, 1, services=lambda _: [service], settings=settings)
 
 
 def test_tasks_that_cannot_be_published_are_reported() -> None:

@@ -103,7 +103,7 @@ def test_a_retired_service_is_listed_until_it_is_forgotten(run: Run, single_node
 def test_tasks_are_shown_retried_and_cancelled(run: Run, single_node: Process) -> None:
     mailer, errors = microos.Service("mailer"), [OSError("no mailbox")]
 
-    @mailer.task(attempts=1)
+    @mailer.task(attempts=1, executor="thread")
     def remind(name: str) -> None:
         if errors:
             raise errors.pop()
@@ -118,3 +118,6 @@ def test_tasks_are_shown_retried_and_cancelled(run: Run, single_node: Process) -
 
         eventually(lambda: run("task show now")["state"] == "succeeded", "the task is retried")
         assert run("task show later")["state"] == "cancelled"
+        assert run("task bulk delete mailer.remind cancelled --yes") == {"count": 1}
+        run("task delete now --yes")
+        assert run("task list") == []

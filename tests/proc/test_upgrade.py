@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from microos._net import wire
+from microos._storage import files
 from tests.proc.processes import Process, Processes, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -53,7 +54,7 @@ def test_a_node_of_the_last_release_is_upgraded(released: Path, tmp_path: Path) 
 
 
 def check_upgrade_after_stopping(released: Path, tmp_path: Path) -> None:
-    """Nodes with different protocol versions stay apart, and the data survives the upgrade."""
+    """Nodes with different protocol versions stay apart, and the data is never harmed."""
     with Processes(tmp_path, PYTHONPATH=str(released)) as nodes:
         old, new = nodes.make(2, seeds=1)
         new._environment = {**new._environment, "PYTHONPATH": str(ROOT)}
@@ -69,11 +70,28 @@ def check_upgrade_after_stopping(released: Path, tmp_path: Path) -> None:
         assert not new.status()["ready"]
 
         assert old.terminate() == 0
+        formats = (released / "microos/_storage/files.py").read_text()
+        if f"\nFORMAT = {files.FORMAT}\n" not in formats:
+            check_data_directory_is_refused(old, new)
+            return
         old._environment = new._environment
         old.start()
         nodes.wait_until_formed()
         for node in (old, new):
             assert node.read("orders")["value"] == 1
+
+
+def check_data_directory_is_refused(old: Process, new: Process) -> None:
+    def contents() -> dict[str, bytes]:
+        paths = [path for path in old.data.iterdir() if path.is_file()]
+        return {path.name: path.read_bytes() for path in paths if path.name != "lock"}
+
+    before = contents()
+    old._environment = new._environment
+    old.start()
+
+    eventually(lambda: "run the release that created" in old.log_text(), "the node has refused")
+    assert before and contents() == before
 
 
 def check_rolling_upgrade(released: Path, tmp_path: Path) -> None:

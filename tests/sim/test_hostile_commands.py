@@ -34,6 +34,8 @@ from microos.ring.ring import ReplicaOwner, RingMember
 from microos.sync import _messages as locks
 from microos.sync._machine import LockMachine
 from microos.task import _machine as tasks
+from microos.task._audit import AuditTaskAction, TaskAuditMachine
+from microos.task._commands import Command as TaskCommand
 from tests.sim.fuzzer import MessageFuzzer
 
 COMMANDS: dict[int, Any] = {
@@ -49,7 +51,8 @@ COMMANDS: dict[int, Any] = {
     9: durable.DeclareDurableBucket,
     10: losses.Command,
     12: inventory.Command,
-    13: tasks.Command,
+    13: TaskCommand,
+    14: AuditTaskAction,
 }
 """The command type of each state machine, by machine number."""
 
@@ -70,6 +73,7 @@ def new_machines() -> CompositeMachine:
             losses.DataLossMachine(),
             inventory.InventoryMachine(),
             tasks.TaskMachine(),
+            TaskAuditMachine(),
         ),
     )
 

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from microos import Service, Settings
-from microos.task._machine import TaskMachine
+from microos.task._record import id_of
 from microos.task._summary import ScheduleStatus
+from microos.task._table import TaskTable
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.log_events import is_logged
@@ -53,13 +54,14 @@ async def status(cluster: Cluster, number: int = 0) -> ScheduleStatus:
 
 def record_enqueues(monkeypatch: pytest.MonkeyPatch) -> set[tuple[str, int]]:
     """Return a set that collects the ID and serial number of every task that is stored."""
-    stored, original = set(), TaskMachine._add_to_indexes
+    stored: set[tuple[str, int]] = set()
+    original = TaskTable.put
 
-    def add(machine: TaskMachine, id: str, task: Any, data: bytes) -> None:
-        stored.add((id, task.serial))
-        original(machine, id, task, data)
+    def put(table: TaskTable, key: str, task: Any) -> None:
+        stored.add((id_of(key), task.serial))
+        original(table, key, task)
 
-    monkeypatch.setattr(TaskMachine, "_add_to_indexes", add)
+    monkeypatch.setattr(TaskTable, "put", put)
     return stored
 
 

@@ -34,14 +34,26 @@ def test_mistakes_are_reported_to_the_code_that_enqueues() -> None:
         for option in {"delay": datetime.now(UTC)}, {"at": timedelta(hours=1)}:
             with pytest.raises(TypeError, match="or a timedelta, and `at` a Unix time"):
                 await tasks.enqueue(send, 7, **option)
-        assert not len(tasks._store.machine)
+        invalid: list[dict[str, Any]] = [
+            {"priority": 101},
+            {"priority": "high"},
+            {"replace": True},
+            {"after": "o-1"},
+            {"after": [send]},
+            {"expires": "soon"},
+            {"expires": 5, "delay": 10},
+        ]
+        for option in invalid:
+            with pytest.raises((TypeError, ValueError), match=next(iter(option))):
+                await tasks.enqueue(send, 7, **option)
+        with pytest.raises(RejectedError, match=r"dependencies \('o-1'\) doesn't exist"):
+            await tasks.enqueue(send, 7, after=["o-1"])
+        assert not len(tasks._store.machine.tasks)
 
         # The outer task has run, so it must not be held as if its own signature had changed.
         with pytest.raises(RemoteError):
             await (await tasks.enqueue(forward, "7", id="f-7")).result()
-        assert logged_fields(cluster, "messages.message_failed")[0]["error"].startswith(
-            "task f-7 (event "
-        )
+        assert logged_fields(cluster, "task.attempt_failed")[0]["id"] == "f-7"
 
     run_cluster(scenario, 1, services=lambda _: [mailer])
 
@@ -85,3 +97,52 @@ async def test_fastapi_can_encode_a_status(nodes: testing.Cluster) -> None:
     handle = await nodes[0].tasks.enqueue(send, 1, delay=60)
 
     assert encoders.jsonable_encoder(await handle.status())["state"] == "scheduled"
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"name": "orders.send"},
+        {"backoff": (5.0, 1.0)},
+        {"backoff": "1s"},
+        {"rate": 0},
+        {"global_concurrency": 0},
+        {"max_crashes": 0},
+        {"executor": "fork"},
+    ],
+    ids=str,
+)
+def test_an_invalid_option_is_rejected_when_the_task_is_declared(option: dict[str, Any]) -> None:
+    with pytest.raises((TypeError, ValueError), match=next(iter(option))):
+        Service("mailer").task(**option)
+
+
+ran: list[str] = []
+pipeline = Service("pipeline")
+
+
+@pipeline.task
+async def step(remaining: int) -> None:
+    ran.append(f"step {remaining}")
+    if remaining:
+        await current_node().tasks.enqueue(step, remaining - 1)
+
+
+@pipeline.cron("* * * * * *")
+async def tick() -> None:
+    ran.append("tick")
+
+
+@testing.cluster(2, pipeline)
+async def test_one_call_runs_what_is_due_and_schedules_stay_off(nodes: testing.Cluster) -> None:
+    node: Any = nodes[1]
+    await nodes.sleep(5.0)
+    await node.tasks.enqueue(step, 0, delay=3600)
+    await node.tasks.enqueue(step, 2)
+
+    await testing.run_tasks(node)
+
+    assert ran == ["step 2", "step 1", "step 0"]
+    await node.tasks.enqueue(send, 1)
+    with pytest.raises(AssertionError, match="no running service declares it"):
+        await testing.run_tasks(node)

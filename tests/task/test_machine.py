@@ -1,71 +1,94 @@
-"""The rules of the task state machine that only rare interleavings reach in a cluster."""
+"""The rules of the task state machine that a cluster reaches only rarely, or only at scale."""
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.codec import encode, encode_in_order
 from microos._base.types import Index, SessionId, Term
 from microos.event._record import EventRecord
 from microos.raft.entry import CommandStamp
-from microos.task._machine import (
+from microos.task._commands import (
     AdvanceTasks,
-    CancelTask,
-    ClaimTask,
+    AttemptOutcome,
+    ChangeTask,
     Command,
     DelayEvent,
     EnqueueTask,
-    ReportTask,
-    RetryTask,
+    FinishAttempt,
+    FunctionSpec,
+    PauseWorker,
+    RegisterWorker,
+    RescheduleTask,
+    SettleDelayedEvents,
     TaskBatch,
-    TaskMachine,
+    TaskLimits,
     TaskOperation,
 )
-from microos.task._record import TaskRecord
+from microos.task._finished_ids import FinishedIds, FinishedIdsState
+from microos.task._machine import STEPS_MAX, TaskMachine
+from microos.task._record import TaskRecord, TaskReference, event_key, id_of, task_key
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
 
-NAME, SESSION = "mailer.send", SessionId(7)
-POSITION, QUOTA, TTL = 10, 1000, 100.0
-STAMP = CommandStamp(1, Index(1), Term(1), 0)
+NAME = "mailer.send"
+TTL = 100.0
 SPEC = ScheduleSpec("* * * * *", "UTC", "allow", 10.0)
 
 
 class Driver:
-    """A state machine with one queued task, `t`, whose ID counts as generated."""
+    """Applies commands to a state machine, and checks its invariants after each."""
 
-    def __init__(self) -> None:
+    def __init__(self, quota: int = limits.MIB) -> None:
         self.machine = TaskMachine()
-        self.apply(EnqueueTask("t", NAME, b"arguments", 0.0, has_own_id=False))
-        self.serial = self.task.serial
-        self.advance(published=(("t", self.serial, POSITION),))
+        self.time = 0.0
+        self.limits = TaskLimits(quota, TTL)
+        self.advance()
 
-    @property
-    def task(self) -> TaskRecord:
-        task = self.machine.get("t")
+    def __getitem__(self, id: str) -> TaskRecord:
+        task = self.machine.tasks.recall(task_key(NAME, id))
         assert task is not None
         return task
 
-    def execute(self, command: Command) -> str:
-        verdicts = self.machine.execute(command, SESSION, STAMP, []).verdicts
+    @property
+    def stamp(self) -> CommandStamp:
+        return CommandStamp(1, Index(1), Term(1), int(self.time * 1e6))
+
+    def execute(self, command: Command, session: int = 1) -> str:
+        verdicts = self.machine.execute(command, SessionId(session), self.stamp, []).verdicts
         self.machine.check()
-        return "".join(verdicts)
+        return " ".join(verdicts)
 
-    def apply(self, operation: TaskOperation) -> str:
-        return self.execute(TaskBatch((operation,)))
+    def apply(self, *operations: TaskOperation, session: int = 1) -> str:
+        return self.execute(TaskBatch(operations, self.time), session)
 
-    def advance(self, now: float = 0.0, **changes: Any) -> None:
-        self.execute(AdvanceTasks(now, QUOTA, TTL, **changes))
+    def enqueue(self, id: str, *after: str, name: str = NAME, size: int = 0, **options: Any) -> str:
+        references = tuple(map(TaskReference, after))
+        return self.apply(EnqueueTask(id, name, bytes(size), after=references, **options))
 
-    def claim(self, position: int = POSITION) -> str:
-        return self.apply(ClaimTask("t", NAME, self.serial, position, 1, False))
+    def advance(self, seconds: float = 0.0) -> None:
+        self.time += seconds
+        self.execute(AdvanceTasks(self.time, self.limits))
 
-    def report(
-        self, state: Any, data: bytes = b"", position: int = POSITION, *, is_held: bool = False
-    ) -> str:
-        return self.apply(ReportTask("t", NAME, self.serial, position, state, 0.0, data, is_held))
+    def register(
+        self, session: int, *functions: FunctionSpec, generation: int = 1, **options: Any
+    ) -> None:
+        request = RegisterWorker(generation, f"n{session}", f"n{session}", functions, **options)
+        self.apply(request, session=session)
+
+    def lose(self, session: int) -> None:
+        self.machine.on_sessions_ended((SessionId(session),), self.stamp)
+        self.machine.check()
+
+    def finish(self, id: str, kind: Any = "succeeded", **fields: Any) -> None:
+        self.apply(FinishAttempt(id, self[id].name, self[id].fence, AttemptOutcome(kind, **fields)))
+
+    def running(self, session: int = 1) -> list[str]:
+        attempts = self.machine.workers.state.workers[session].attempts
+        return [id_of(each.key) for each in attempts.values()]
 
 
 @pytest.fixture
@@ -75,90 +98,180 @@ def driver() -> Driver:
 
 def test_a_task_cannot_be_changed_under_another_name(driver: Driver) -> None:
     """Only the name in the command is authorized."""
-    assert driver.apply(CancelTask("t", "other.send", 0.0)) == "ignored"
-    assert driver.task.state == "queued"
+    driver.register(1, FunctionSpec(NAME))
+    driver.enqueue("t")
+
+    assert driver.apply(ChangeTask("t", "mailer.other", "cancel")) == "ignored"
+    driver.apply(FinishAttempt("t", "mailer.other", driver["t"].fence, AttemptOutcome("failed")))
+    assert driver["t"].state == "running"
 
 
-def test_a_duplicate_event_neither_starts_nor_fails_a_running_task(driver: Driver) -> None:
-    assert driver.claim() == "done"
-    assert driver.claim(POSITION + 1) == "ignored"
-    assert driver.report("failed", position=POSITION + 1) == "ignored"
-    assert driver.task.state == "running"
+def test_another_service_cannot_take_an_id(driver: Driver) -> None:
+    assert driver.enqueue("t", name="squatter.run") == "done"
+    assert driver.enqueue("t") == "done"
+    assert driver.enqueue("t", name="mailer.other") == "conflict"
 
 
-def test_late_commands_do_not_affect_a_task_that_has_been_retried(driver: Driver) -> None:
-    driver.report("failed")
-    driver.apply(RetryTask("t", NAME))
+def test_a_late_report_counts_only_if_no_newer_attempt_has_started(driver: Driver) -> None:
+    function = FunctionSpec(NAME, concurrency=2, max_crashes=5)
+    driver.register(1, function)
+    driver.enqueue("moved")
+    driver.enqueue("waiting")
+    fences = {id: driver[id].fence for id in ("moved", "waiting")}
+    driver.lose(1)
+    driver.register(2, FunctionSpec(NAME))
 
-    assert driver.claim() == driver.report("failed") == "ignored"
-    driver.advance(published=(("t", driver.serial, POSITION),))
-    assert driver.task.state == "scheduled"
+    for id, fence in fences.items():
+        driver.apply(FinishAttempt(id, NAME, fence, AttemptOutcome("succeeded")))
 
-
-def test_only_the_loss_of_its_current_event_reschedules_a_task(driver: Driver) -> None:
-    driver.advance(lost=(("t", POSITION - 1),))
-    assert not [*driver.machine.due(0.0)]
-
-    driver.advance(lost=(("t", POSITION),))
-    assert driver.machine.next_due == 0.0
-
-    driver.advance(postponed=(("t", 5.0),))
-    assert driver.machine.next_due == 5.0
+    assert (driver["moved"].state, driver["waiting"].state) == ("running", "succeeded")
 
 
-def test_a_task_is_queued_again_when_its_worker_stops(driver: Driver) -> None:
-    driver.claim()
-    driver.machine.on_sessions_ended((SESSION,), STAMP)
-    assert driver.task.state == "queued"
+def test_a_pause_returns_unaccepted_tasks_and_cannot_undo_a_later_registration(
+    driver: Driver,
+) -> None:
+    function = FunctionSpec(NAME, concurrency=2)
+    driver.register(1, function)
+    driver.enqueue("accepted")
+    driver.enqueue("unseen")
+    pause = PauseWorker(1, driver["accepted"].fence)
+
+    driver.apply(pause)
+    driver.register(1, function)  # A delayed duplicate.
+    assert (driver.running(), driver["unseen"].attempts) == (["accepted"], 0)
+
+    driver.register(1, function, generation=2)
+    driver.apply(pause)
+    assert driver.running() == ["accepted", "unseen"]
 
 
-def test_a_result_is_retained_even_if_its_workers_clock_is_behind(driver: Driver) -> None:
-    driver.advance(1000.0)
-    driver.report("succeeded")
-    assert driver.machine.next_expiry == 1000.0 + TTL
+def test_a_cancelled_attempt_keeps_its_slot_and_cannot_touch_the_next_task(driver: Driver) -> None:
+    driver.register(1, FunctionSpec(NAME, concurrency=5, global_concurrency=1))
+    driver.enqueue("t")
+    fence = driver["t"].fence
+    driver.apply(ChangeTask("t", NAME, "cancel"))
+    assert driver.enqueue("t") == "done"
+    before = driver["t"].state
+
+    driver.apply(FinishAttempt("t", NAME, fence, AttemptOutcome("succeeded")))
+
+    assert (before, driver["t"].state) == ("queued", "running")
 
 
-def test_a_task_succeeds_even_if_its_result_does_not_fit(driver: Driver) -> None:
-    driver.report("succeeded", bytes(QUOTA))
-    assert (driver.task.state, driver.task.result) == ("succeeded", b"")
+@pytest.mark.parametrize(("workers", "slots"), [(1, [4]), (3, [2, 2, 2]), (6, [1] * 6)])
+def test_the_workers_of_a_machine_divide_its_cpus(
+    driver: Driver, workers: int, slots: list[int]
+) -> None:
+    functions = [FunctionSpec(name, 64, uses_process=True) for name in (NAME, "mailer.other")]
+    for session in range(1, workers + 1):
+        driver.register(session, *functions, host="a", cpus=4)
+    driver.register(9, *functions, host="b", cpus=3)
+
+    for number in range(20):
+        driver.enqueue(f"t{number}", name=functions[number % 2].name)
+
+    assert [len(driver.running(session)) for session in range(1, workers + 1)] == slots
+    assert len(driver.running(9)) == 3
 
 
-def test_a_full_quota_never_evicts_a_failed_task(driver: Driver) -> None:
-    driver.report("failed")
-    assert driver.apply(EnqueueTask("large", NAME, bytes(QUOTA // 2), 0.0)) == "full"
-    assert driver.task.payload == b"arguments"
+def test_a_task_that_kills_its_workers_does_not_take_its_neighbors_down(driver: Driver) -> None:
+    driver.enqueue("poison")
+    driver.enqueue("innocent")
+    for session in range(1, 5):
+        driver.register(session, FunctionSpec(NAME, concurrency=8, max_crashes=3))
+        if "poison" in driver.running(session):
+            driver.lose(session)
+
+    assert (driver["poison"].state, driver["poison"].reason) == ("failed", "crashed")
+    assert driver["innocent"].state == "running"
 
 
-def test_a_task_with_rejected_arguments_is_kept_until_it_is_cancelled(driver: Driver) -> None:
-    driver.report("retrying", is_held=True)
-    driver.report("failed")
-    driver.advance(2 * TTL)
+def test_a_long_chain_fails_in_steps_and_can_be_retried_in_order(driver: Driver) -> None:
+    ids = [f"t{number}" for number in range(STEPS_MAX + 10)]
+    driver.limits = TaskLimits(4 * limits.MIB, TTL)
+    driver.advance()
+    driver.enqueue(ids[0])
+    links = zip(ids[1:], ids, strict=False)
+    driver.apply(*(EnqueueTask(id, NAME, b"", after=(TaskReference(on),)) for id, on in links))
 
-    assert driver.apply(CancelTask("t", NAME, 0.0)) == "done"
-    driver.advance(3 * TTL)
-    assert len(driver.machine) == 0
+    driver.apply(ChangeTask(ids[0], NAME, "cancel"))
+    assert driver[ids[-1]].state == "blocked" and driver.machine.has_unfinished_steps
+    driver.advance()
+    assert driver[ids[-1]].error == f"its dependency {ids[-2]!r} has failed"
+
+    driver.apply(*(ChangeTask(id, NAME, "retry") for id in ids))
+    assert [driver[id].state for id in ids[:3]] == ["queued", "blocked", "blocked"]
 
 
-def test_a_delayed_event_is_deduplicated_after_it_has_been_published(driver: Driver) -> None:
+def test_replacing_a_task_cannot_form_a_cycle(driver: Driver) -> None:
+    driver.enqueue("first")
+    driver.enqueue("second", "first")
+
+    assert driver.enqueue("first", "second", replace=True) == "cycle"
+    assert driver.enqueue("second", "second", replace=True) == "cycle"
+
+
+def test_the_errors_of_a_failing_backlog_do_not_outgrow_the_quota() -> None:
+    driver = Driver(quota=20_000)
+    ids = [f"t{number}" for number in range(100) if driver.enqueue(f"t{number}") == "done"]
+    driver.register(1, FunctionSpec(NAME, concurrency=100, attempts=100))
+
+    for id in ids * 3:
+        driver.finish(id, "failed", error="e" * 1000, traceback="t" * 8000)
+
+    assert driver.machine.tasks.size < 1.5 * 20_000
+
+
+def test_a_clock_that_jumps_ahead_removes_no_result(driver: Driver) -> None:
+    driver.register(1, FunctionSpec(NAME))
+    driver.enqueue("t")
+    driver.finish("t")
+
+    driver.execute(AdvanceTasks(10 * TTL, driver.limits))
+    assert driver.enqueue("t") == "ignored"
+    driver.advance(TTL + 1)
+    assert driver.enqueue("t") == "done"
+
+
+@pytest.mark.slow
+def test_half_a_million_ids_are_remembered_compactly_and_exactly() -> None:
+    ids = FinishedIds(FinishedIdsState())
+    for number in range(limits.TASK_IDS):
+        ids.add(f"mailer\0order-{number}", NAME, number % 2 == 0, 0.0)
+    ids.remove_oldest()
+
+    assert len(encode_in_order(ids.state)) < 13e6
+    assert ids.find("mailer\0order-0") is None
+    for number in range(1, limits.TASK_IDS, 499):
+        assert ids.find(f"mailer\0order-{number}") == (NAME, number % 2 == 0)
+        assert ids.find(f"mailer\0other-{number}") is None
+
+
+def test_a_published_event_keeps_its_id_taken(driver: Driver) -> None:
     event = DelayEvent(encode(EventRecord("reminder", "", "r-1", 0, "", b"")), 1.0, True)
     driver.apply(event)
-    ((id, stored),) = driver.machine.due(1.0)
-    driver.advance(1.0, published=((id, stored.serial, POSITION + 1),))
+    key = event_key("reminder", "r-1")
+    driver.execute(SettleDelayedEvents(published=((key, driver.machine.tasks[key].serial),)))
 
     assert driver.apply(event) == "ignored"
+    assert len(driver.machine.tasks) == 0
+
+
+def test_no_delayed_event_is_stored_after_one_that_did_not_fit() -> None:
+    driver = Driver(quota=1000)
+    records = [EventRecord("reminder", "", str(size), 0, "", bytes(size)) for size in (1000, 1)]
+
+    assert driver.apply(*(DelayEvent(encode(each), 1.0, False) for each in records)) == "full full"
 
 
 def test_a_tick_is_not_enqueued_again_after_its_run_has_expired(driver: Driver) -> None:
-    driver.report("succeeded")
-    driver.advance(TTL)
     driver.execute(AdvanceSchedule(NAME, None, SPEC, 1.0, 60.0))
     tick = AdvanceSchedule(NAME, 1.0, SPEC, 60.0, 120.0, run=ScheduledRun("t", b"", b""))
     assert driver.execute(tick) == "done"
-    driver.apply(CancelTask("t", NAME, 0.0))
-    driver.advance(2 * TTL)
+    driver.apply(ChangeTask("t", NAME, "delete"))
 
     assert driver.execute(tick) == "ignored"
-    assert len(driver.machine) == 0
+    assert len(driver.machine.tasks) == 0
 
 
 def test_the_number_of_schedules_is_limited(
@@ -170,25 +283,64 @@ def test_the_number_of_schedules_is_limited(
     assert [*map(driver.execute, commands)] == ["done", "full"]
 
 
-def test_another_function_cannot_suppress_ticks_by_taking_their_ids(driver: Driver) -> None:
-    name, spec = "shop.report", ScheduleSpec("* * * * *", "UTC", "skip", 10.0)
+@pytest.mark.parametrize("taken_by", [NAME, "mailer.other"])
+def test_nobody_can_suppress_a_tick_by_taking_its_id(driver: Driver, taken_by: str) -> None:
+    spec = ScheduleSpec("* * * * *", "UTC", "skip", 10.0)
+    driver.enqueue("t", name=taken_by, due=1e9)
+    driver.execute(AdvanceSchedule(NAME, None, spec, 1.0, 2.0))
 
-    def tick(cursor: float, id: str) -> str:
-        run = ScheduledRun(id, b"", b"")
-        return driver.execute(AdvanceSchedule(name, cursor - 1, spec, cursor, cursor + 1, run=run))
+    driver.execute(AdvanceSchedule(NAME, 1.0, spec, 2.0, 3.0, run=ScheduledRun("t", b"", b"")))
 
-    driver.execute(AdvanceSchedule(name, None, spec, 1.0, 2.0))
-    assert tick(2.0, "t") == "done"
-    last_run = driver.machine.schedules[name].last_run
-    assert driver.apply(CancelTask(last_run, name, 0.0)) == "done"
-    assert driver.apply(CancelTask("t", NAME, 0.0)) == "done"
-    driver.advance(2 * TTL)
-
-    assert driver.apply(EnqueueTask(last_run, NAME, b"", 0.0)) == "done"
-    assert tick(3.0, "next") == "done"
+    assert driver[driver.machine.schedules[NAME].last_run].state == "queued"
 
 
-def test_no_delayed_event_is_stored_after_one_that_did_not_fit(driver: Driver) -> None:
-    records = [EventRecord("reminder", "", str(size), 0, "", bytes(size)) for size in (QUOTA, 1)]
-    driver.execute(TaskBatch(tuple(DelayEvent(encode(each), 1.0, False) for each in records)))
-    assert len(driver.machine) == 1
+def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
+    id = rng.choice("abcdefgh")
+    name = rng.choice([NAME, NAME, "mailer.other", "shop.send"])
+    time = rng.choice([None, None, driver.time + rng.uniform(0, 20)])
+    match rng.randrange(8):
+        case 0 | 1 | 2:
+            after = tuple(map(TaskReference, rng.sample("abcdefgh", rng.choice([0, 0, 1, 2]))))
+            expires = rng.choice([None, None, driver.time + 5])
+            payload = bytes(rng.choice([0, 900]))
+            priority = rng.randint(-1, 1)
+            may_replace = rng.random() < 0.3
+            return EnqueueTask(
+                id, name, payload, time, True, b"", priority, expires, after, may_replace
+            )
+        case 3:
+            return ChangeTask(id, name, rng.choice(["cancel", "retry", "delete"]))
+        case 4:
+            return RescheduleTask(id, name, time)
+        case 5:
+            function = FunctionSpec(
+                name, 2, rng.random() < 0.5, 2, 3, 2, rng.choice([None, 2]), 5.0
+            )
+            register = RegisterWorker(rng.randrange(9), "n", "n", (function,))
+            return register if rng.random() < 0.8 else PauseWorker(rng.randrange(9), 0)
+    task = driver.machine.tasks.get(task_key(name, id))
+    kinds: Any = "succeeded failed rejected mismatched crashed interrupted unstarted expired"
+    outcome = AttemptOutcome(rng.choice(kinds.split()), "error", bytes(500), "", time)
+    return FinishAttempt(id, name, task.fence if task else 0, outcome)
+
+
+@pytest.mark.prop
+@pytest.mark.seeds(4)
+def test_a_replica_that_restarts_from_any_snapshot_stays_identical(seed: int) -> None:
+    rng = random.Random(seed)
+    steady = Driver(quota=6000)
+    restarted = Driver(quota=6000)
+    for _ in range(400):
+        operations = [random_operation(rng, steady) for _ in range(rng.randint(1, 4))]
+        session = rng.randint(1, 3)
+        is_lost = rng.random() < 0.05
+        seconds = rng.choice([0.0, 0.0, 0.1, 3.0])
+        restarted.machine.restore(restarted.machine.snapshot())
+        for driver in (steady, restarted):
+            driver.apply(*operations, session=session)
+            if is_lost:
+                driver.lose(session)
+            if seconds:
+                driver.advance(seconds)
+
+        assert restarted.machine.snapshot() == steady.machine.snapshot()

@@ -49,7 +49,10 @@ def test_an_operator_finds_retries_and_cancels_tasks() -> None:
         assert await run("show", id="unknown") is None
         shown = await run("show", id="failed")
         assert (shown["arguments_json"], len(shown["trace"])) == (f'{{"order":{1 << 60}}}', 32)
-        assert "template" in shown["error"]
+        assert "template" in shown["error"] and "in send" in shown["traceback"]
+        assert [(each["outcome"], each["worker"]) for each in shown["history"]] == [
+            ("failed", node.name)
+        ]
         (schedule,) = await run("schedules")
         assert (schedule["name"], schedule["state"]) == ("mailer.digest", "active")
         tasks, _, overdue, _ = await kernel.telemetry.cluster_collectors["tasks"](1.0)
@@ -63,11 +66,21 @@ def test_an_operator_finds_retries_and_cancels_tasks() -> None:
         await run("retry", id="failed")
 
         assert [(r.action, r.target, r.details) for r in node.auth.audit(limit=3)] == [
-            ("retry task", "microos.task.mailer.send", "task failed"),
-            ("cancel task", "microos.task.mailer.send", "task later"),
+            ("retry task", "mailer.send", "task failed"),
+            ("cancel task", "mailer.send", "task later"),
         ]
         assert str(await failed.result()) == (await run("show", id="failed"))["result_json"]
         (counts,) = await run("counts")
         assert (counts["succeeded"], counts["cancelled"], counts["failed"]) == (1, 1, 0)
+
+        bulk = {"name": "mailer.send", "state": "cancelled"}
+        assert await run("bulk", action="retry", **bulk) == {"count": 1}
+        assert await node.tasks.get("later").result() == 3
+        await run("delete", id="failed")
+        assert [task["id"] for task in await run("list")] == ["later"]
+        assert [each.details for each in node.auth.audit(limit=2)] == [
+            "task failed",
+            "all cancelled tasks",
+        ]
 
     run_cluster(scenario, 1, services=lambda _: [mailer])

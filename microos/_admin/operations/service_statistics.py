@@ -67,7 +67,7 @@ class ServiceMap(Struct):
 
 async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[TopicFlow], str]:
     """Return the subscribed topics that the caller may read, and why they are incomplete."""
-    from microos.event._topic import TASK_PREFIX, may_see
+    from microos.event._topic import may_see
     from microos.metrics._traffic import application_of
 
     events, topics = cluster.node.events, dict[str, TopicFlow]()
@@ -75,8 +75,6 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
         return [], ""
 
     def add(patterns: tuple[str, ...], subscriber: TopicSubscriber) -> None:
-        if subscriber.group.startswith(TASK_PREFIX):
-            return  # Tasks have a view of their own, and their events name no publisher.
         for pattern in (each for each in patterns if may_see(caller.access, each)):
             subscribers = topics.setdefault(pattern, TopicFlow(pattern)).subscribers
             if subscriber not in subscribers:

@@ -1,8 +1,7 @@
-"""Operations that list, cancel and retry background tasks, and list cron schedules."""
+"""Operations that list, cancel, retry and delete background tasks, and list cron schedules."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
@@ -23,7 +22,7 @@ from microos._admin.parameters import CliSyntax
 from microos._admin.registry import GROUPS, Arguments, operation, view
 from microos._base import limits
 from microos._node.internals import features_of
-from microos.errors import ConflictError, RemoteProtocolError
+from microos.errors import ConflictError, RejectedError
 from microos.task._summary import ScheduleStatus, TaskCounts
 
 if TYPE_CHECKING:
@@ -35,36 +34,45 @@ READ, WRITE = "microos:task:read", "microos:task:write"
 
 TaskId = Annotated[str, Meta(min_length=1, max_length=limits.TASK_ID_LENGTH, pattern=r"^[^\x00]+$")]
 TaskName = Annotated[
-    str, Meta(max_length=limits.TASK_NAME_LENGTH), CliSyntax(metavar="SERVICE.FUNCTION")
+    str, Meta(max_length=limits.ENDPOINT_LENGTH), CliSyntax(metavar="SERVICE.FUNCTION")
 ]
-StateFilter = Literal[
-    "any", "scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"
+State = Literal[
+    "scheduled", "blocked", "queued", "running", "retrying", "succeeded", "failed", "cancelled"
 ]
+Action = Literal["cancel", "retry", "delete"]
 
 
 def _time(field: str) -> Cell:
     return lambda row: local_time(row[field]) if row[field] else ""
 
 
+def _progress(row: Any) -> str:
+    if row["progress"] is None:
+        return ""
+    return f"{row['progress']:.0%} {row['progress_message']}".strip()
+
+
 @operation(
     "task.list",
     scope=READ,
     http="GET /tasks",
-    show=table("id name state attempts due error", due=_time("due")),
+    show=table(
+        "id name state attempts due worker progress error", due=_time("due"), progress=_progress
+    ),
 )
 async def list_tasks(
     node: Node,
     name: TaskName = "",
     *,
-    state: Annotated[StateFilter, CliSyntax(metavar="STATE")] = "any",
+    state: Annotated[Literal["any", State], CliSyntax(metavar="STATE")] = "any",
     limit: Annotated[int, Meta(ge=1, le=limits.TASKS_LISTED_MAX)] = 50,
     timeout: float,
 ) -> list[microos.task.TaskStatus]:
     """List tasks, most recently enqueued first.
 
     Args:
-        state: Only list tasks that are scheduled, queued, running, retrying, succeeded, failed or
-            cancelled.
+        state: Only list tasks that are scheduled, blocked, queued, running, retrying, succeeded,
+            failed or cancelled.
         limit: The maximum number of tasks to list.
 
     Examples:
@@ -72,7 +80,7 @@ async def list_tasks(
         microos task list mailer.send_mail --state failed
     """
     only = None if state == "any" else state
-    return await features_of(node).task_inspector.search(name, only, limit, timeout)
+    return await node.tasks.search(name or None, state=only, limit=limit, timeout=timeout)
 
 
 @view("task.counts", "GET /task-counts", scope=READ, resource="task.list")
@@ -81,46 +89,77 @@ async def count_tasks(node: Node, *, timeout: float) -> list[TaskCounts]:
     return (await features_of(node).task_inspector.summarize(timeout)).counts
 
 
-class TaskDetails(Struct):
-    """A task's status, with its arguments and its result."""
+class ShownAttempt(Struct):
+    """An attempt that has ended."""
+
+    number: int
+    worker: str
+    started: float
+    finished: float
+    outcome: str
+    error: str
+
+
+class ShownTask(Struct):
+    """A task's status, with its arguments, its result and its attempts."""
 
     id: str
     name: str
     state: str
+    priority: int
     attempts: int
+    crashes: int
+    interruptions: int
+    worker: str
+    progress: float | None
+    progress_message: str
     enqueued: float
     due: float
+    expires: float
+    started: float
     finished: float
+    after: list[str]
+    """The IDs of the dependencies that haven't succeeded yet."""
     error: str
-    cancellable: bool
     trace: str
-    """The ID of the task's trace. Like the arguments, it is dropped once the task succeeds."""
     arguments_json: str
     """The arguments as JSON text, so that clients don't round large integers."""
     result_json: str
+    history: list[ShownAttempt]
+    traceback: str
 
 
-def _show_task(task: Any, _: Arguments) -> Output:
-    if task is not None:
-        fields = task | {name: _time(name)(task) for name in ("enqueued", "due", "finished")}
-        yield properties({k.removesuffix("_json"): v for k, v in fields.items() if v != ""})
+_show_history = table(
+    "attempt worker started seconds outcome error",
+    attempt=lambda row: row["number"],
+    started=_time("started"),
+    seconds=lambda row: f"{max(0.0, row['finished'] - row['started']):.3f}",
+)
 
 
-def _by_name(body: Any) -> Any:
-    """Return the arguments in a `SentArguments` by parameter name, or else by position."""
-    sent = body if isinstance(body, dict) else {"p": body}
-    names = dict(enumerate(filter(None, sent.get("n", "").split(","))))
-    named = {names.get(index, index): value for index, value in enumerate(sent.get("p", ()))}
-    return named | sent.get("k", {})
+def _show_task(task: Any, given: Arguments) -> Output:
+    if task is None:
+        return
+    fields = {name.removesuffix("_json"): value for name, value in task.items()}
+    for name in ("enqueued", "due", "expires", "started", "finished"):
+        fields[name] = _time(name)(task)
+    fields["progress"] = _progress(task)
+    fields["after"] = " ".join(task["after"])
+    for name in ("progress_message", "history", "traceback"):
+        del fields[name]
+    yield properties({name: value for name, value in fields.items() if value not in ("", 0)})
+    if task["history"]:
+        yield ""
+        yield from _show_history(task["history"], given)
+    if task["traceback"]:
+        yield ""
+        yield from task["traceback"].splitlines()
 
 
-def _as_json(data: bytes, convert: Callable[[Any], Any] = lambda value: value) -> str:
-    from microos._values import UNTYPED
+def _handle(node: Node, id: str, name: str) -> microos.task.TaskHandle[Any]:
+    from microos._endpoints.remote import remote
 
-    try:
-        return json_text(to_jsonable(convert(UNTYPED.decode(data)))) if data else ""
-    except (RemoteProtocolError, ValueError, TypeError, AttributeError):  # Any client can send it.
-        return "(cannot be decoded)"
+    return node.tasks.get(id, remote(name, returns=Any) if name else None)
 
 
 @operation(
@@ -130,77 +169,149 @@ def _as_json(data: bytes, convert: Callable[[Any], Any] = lambda value: value) -
     not_found=lambda task, given: "" if task else f"task {given['id']!r} is unknown or has expired",
     show=_show_task,
 )
-async def show(node: Node, id: TaskId, *, timeout: float) -> TaskDetails | None:
-    """Show a task's state, arguments and result or error.
+async def show(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> ShownTask | None:
+    """Show a task's state, arguments, result and attempts.
+
+    Args:
+        name: The task's function, which is needed only if several services use the ID.
 
     Example:
         microos task show remind-o-1
     """
-    reading = await features_of(node).task_inspector.read_task(id, timeout)
-    if (task := reading.record) is None:
+    try:
+        details = await _handle(node, id, name).details(timeout=timeout)
+    except RejectedError as error:
+        if error.reason != "unknown_task":
+            raise
         return None
+    has_result = details.status.state == "succeeded" and not details.status.error
     return project(
-        TaskDetails,
-        reading.tasks[0],
-        cancellable=task.is_cancellable,
-        trace=task.span[:16].hex(),
-        arguments_json=_as_json(task.payload, _by_name),
-        result_json=_as_json(task.result),
+        ShownTask,
+        details.status,
+        expires=details.expires,
+        after=details.after,
+        trace=details.trace,
+        arguments_json=json_text(to_jsonable(details.arguments)),
+        result_json=json_text(to_jsonable(details.result)) if has_result else "",
+        history=[project(ShownAttempt, each) for each in details.history],
+        traceback=details.traceback,
     )
 
 
-async def _audit(
-    node: Node, action: Literal["cancel task", "retry task"], id: str, timeout: float
-) -> None:
-    """Record an action that is about to take effect, so that a crash can't leave it unrecorded."""
-    from microos.event._group_machine import AuditTaskAction, GroupMachine
-    from microos.event._topic import TASK_PREFIX
+async def _change(node: Node, action: Action, id: str, name: str, timeout: float) -> Acknowledged:
+    from microos.task._tasks import STATES_BY_ACTION
 
-    task = (await features_of(node).task_inspector.read_task(id, timeout)).record
-    if task and (task.is_cancellable if action == "cancel task" else task.state == "failed"):
-        features_of(node).kernel.access.require("task.write", task.name)
-        by = features_of(node).event_parts.failures.operator()
-        command = AuditTaskAction(TASK_PREFIX + task.name, action, id, by)
-        await features_of(node).kernel.log.execute(GroupMachine, command, timeout=timeout)
+    status = await _handle(node, id, name).status(timeout=timeout)
+    handle = _handle(node, id, status.name)
+    is_changed = False
+    if status.state in STATES_BY_ACTION[action]:
+        await features_of(node).task_auditor.record(action, status.name, f"task {id}", timeout)
+        is_changed = await getattr(handle, action)(timeout=timeout)
+    if not is_changed and (action, status.state) != ("cancel", "cancelled"):
+        raise ConflictError(f"cannot {action} task {id!r} in the state {status.state!r}")
+    return Acknowledged()
 
 
 @operation(
     "task.cancel",
     scope=WRITE,
     http="POST /tasks/{id:path}/cancel",
-    confirm="task {id} will never run",
+    confirm="task {id} will be stopped, or will never run",
     show="{id} cancelled",
 )
-async def cancel(node: Node, id: TaskId, *, timeout: float) -> Acknowledged:
-    """Cancel a task that is waiting to run.
+async def cancel(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> Acknowledged:
+    """Cancel a task that is waiting or running.
 
-    The command fails if the task is running or has finished. It is recorded in the audit log.
+    The command fails if the task has finished. It is recorded in the audit log.
+
+    Args:
+        name: The task's function, which is needed only if several services use the ID.
 
     Example:
         microos task cancel remind-o-1 --yes
     """
-    await _audit(node, "cancel task", id, timeout)
-    if not await node.tasks.get(id).cancel(timeout=timeout):
-        raise ConflictError(f"cannot cancel task {id!r}, because it is running or has finished")
-    return Acknowledged()
+    return await _change(node, "cancel", id, name, timeout)
 
 
 @operation(
     "task.retry", scope=WRITE, http="POST /tasks/{id:path}/retry", show="{id} enqueued again"
 )
-async def retry(node: Node, id: TaskId, *, timeout: float) -> Acknowledged:
-    """Enqueue a failed task again.
+async def retry(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> Acknowledged:
+    """Enqueue a failed or cancelled task again.
 
     The task keeps its ID and arguments, and gets a full set of attempts. The command is recorded in
     the audit log.
 
+    Args:
+        name: The task's function, which is needed only if several services use the ID.
+
     Example:
         microos task retry remind-o-1
     """
-    await _audit(node, "retry task", id, timeout)
-    if not await node.tasks.get(id).retry(timeout=timeout):
-        raise ConflictError(f"cannot retry task {id!r}, because it is not in the state 'failed'")
-    return Acknowledged()
+    return await _change(node, "retry", id, name, timeout)
+
+
+@operation(
+    "task.delete",
+    scope=WRITE,
+    http="DELETE /tasks/{id:path}",
+    confirm="task {id} will be forgotten, and cancelled if it is unfinished",
+    show="{id} deleted",
+)
+async def delete(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -> Acknowledged:
+    """Delete a task, so that its ID can be used again.
+
+    The command is recorded in the audit log.
+
+    Args:
+        name: The task's function, which is needed only if several services use the ID.
+
+    Example:
+        microos task delete remind-o-1 --yes
+    """
+    return await _change(node, "delete", id, name, timeout)
+
+
+class TasksChangedInBulk(Struct):
+    count: int
+    """The number of tasks that were changed."""
+
+
+@operation(
+    "task.bulk",
+    scope=WRITE,
+    http="POST /task-batches",
+    confirm="this will {action} every {state} task of {name}",
+    confirm_if=lambda given: given["action"] != "retry",
+    show="{count} changed",
+)
+async def bulk(
+    node: Node,
+    action: Annotated[Action, CliSyntax(metavar="ACTION")],
+    name: TaskName,
+    state: Annotated[State, CliSyntax(metavar="STATE")],
+    *,
+    timeout: float,
+) -> TasksChangedInBulk:
+    """Cancel, retry or delete all of a function's tasks in one state.
+
+    ACTION is `cancel`, `retry` or `delete`. The command is recorded in the audit log.
+
+    Examples:
+        microos task bulk retry mailer.send_mail failed
+        microos task bulk cancel mailer.send_mail queued --yes
+    """
+    from microos.task._tasks import STATES_BY_ACTION
+
+    # A rule that denies changing one task must not be bypassed by changing them all.
+    features_of(node).kernel.access.require_scope(f"task.{action}", WRITE)
+    if state not in STATES_BY_ACTION[action]:
+        raise RejectedError(f"cannot {action} tasks in the state {state!r}")
+    count = 0
+    if await node.tasks.search(name, state=state, limit=1, timeout=timeout):
+        await features_of(node).task_auditor.record(action, name, f"all {state} tasks", timeout)
+        count = await getattr(node.tasks, f"{action}_all")(name, state=state, timeout=timeout)
+    return TasksChangedInBulk(count)
 
 
 def _next_tick(row: Any) -> str:

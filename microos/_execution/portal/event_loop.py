@@ -12,13 +12,15 @@ import asyncio
 import selectors
 import signal
 import sys
+import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import nullcontext, suppress
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from traceback import walk_tb
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 
@@ -26,6 +28,7 @@ from microos._base import forks
 from microos._execution.handle import Handle, current_front_end, runs_in_caller
 from microos._execution.portal.activity import current_activity
 from microos._execution.portal.executor_jobs import ExecutorJobs
+from microos._execution.portal.front_ends import AdapterFactory
 from microos._execution.portal.portal import Portal, PortalRequest
 from microos._execution.portal.proxy import (
     FrontEnd,
@@ -38,6 +41,8 @@ from microos._execution.portal.proxy import (
 )
 from microos._execution.portal.threads import BlockingFrontEnd
 from microos.errors import MicroosError
+
+T = TypeVar("T")
 
 CANCEL_TIMEOUT = 5.0
 """Seconds to wait for a cancelled coroutine to finish its cleanup, in case the cleanup hangs.
@@ -250,6 +255,30 @@ class AsyncioFrontEnd(FrontEnd):
             return call.result()
 
         return run
+
+
+def run_beside_asyncio(
+    serve: Callable[[AdapterFactory], Awaitable[T]],
+    around: Callable[[asyncio.AbstractEventLoop], AbstractContextManager[object]] = nullcontext,
+) -> T:
+    """Run an asyncio event loop in this thread, and a trio function that opens a node in another.
+
+    Args:
+        around: Returns a context manager that is active while the loop runs.
+    """
+    outcome = Future[T]()
+
+    def run_node(loop: asyncio.AbstractEventLoop) -> None:
+        try:
+            value = trio.run(serve, lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
+            outcome.set_result(value)
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    with asyncio.Runner() as runner, around(runner.get_loop()):
+        loop = runner.get_loop()
+        threading.Thread(target=run_node, args=(loop,), name="microos", daemon=True).start()
+        return loop.run_until_complete(asyncio.wrap_future(outcome, loop=loop))
 
 
 class _AsyncioCall:

@@ -148,7 +148,6 @@ class KafkaConsumer(GroupConsumer):
         core = self.core = PushedConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
-            parallel=declared.concurrency,
             may_isolate=self._may_isolate,
         )
         self.has_joined.set()  # The group's start is fixed, so it can't miss an event any more.

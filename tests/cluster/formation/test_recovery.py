@@ -31,6 +31,7 @@ from microos.monitor._inventory import InventoryMachine
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import CommandOutcome
 from microos.sync._machine import LockMachine
+from microos.task._audit import TaskAuditMachine
 from microos.task._machine import TaskMachine
 from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
@@ -63,6 +64,7 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
         *(GroupMachine(), OwnershipMachine(), AuthMachine()),
         *(DurableMachine(), DurableNames(), DataLossMachine(), InventoryMachine()),
         TaskMachine(),
+        TaskAuditMachine(),
     )
     try:
         files = await NodeFiles.load(runtime, cluster.settings.cluster)

@@ -517,7 +517,7 @@ def test_locks_show_the_state_of_their_holders(console: Console) -> None:
         expect(page.locator("main .note.warn")).to_contain_text(["departed has left"])
 
 
-def test_tasks_can_be_filtered_retried_and_cancelled(console: Console) -> None:
+def test_tasks_can_be_filtered_retried_cancelled_and_deleted(console: Console) -> None:
     secret = console.node.auth.accounts.create("tess", scopes=["microos:admin"])
     token = console.node.auth.issue("tess", secret, ttl=3600).access_token
     with opened(console.browser, f"{console.url}#token={token}") as page:
@@ -542,11 +542,26 @@ def test_tasks_can_be_filtered_retried_and_cancelled(console: Console) -> None:
         with page.expect_response("**/retry") as retried:
             dialog.get_by_role("button", name="Retry task").click()
         assert retried.value.ok
+        attempts = dialog.get_by_role("row", name="the mail server does not respond")
+        expect(attempts).to_have_count(2)
+        expect(dialog.locator("pre")).to_contain_text("in send_receipt")
         dialog.get_by_role("link", name="Open trace").click()
         expect(page).to_have_url(re.compile("#/traces/"))
 
+        show(page, "tasks?name=orders.send_receipt&state=cancelled")
+        page.get_by_role("button", name="Delete all").click()
+        dialog.get_by_role("textbox").fill("orders.send_receipt")
+        dialog.get_by_role("button", name="Delete all cancelled tasks").click()
+        expect(page.locator("main")).to_contain_text("No tasks match")
+
+        show(page, "tasks?id=receipt/0")
+        dialog.get_by_role("button", name="Delete task").click()
+        expect(page.get_by_role("link", name="receipt/")).to_have_text(["receipt/1"])
+
     records = [each for each in console.node.auth.audit() if each.action.endswith(" task")]
     assert [(each.actor, each.action, each.details) for each in records] == [
+        ("tess", "delete task", "task receipt/0"),
+        ("tess", "delete task", "all cancelled tasks"),
         ("tess", "retry task", "task receipt/1"),
         ("tess", "cancel task", "task receipt/2"),
     ]

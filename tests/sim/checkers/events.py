@@ -35,7 +35,7 @@ from microos.event._group_machine import (
 )
 from microos.event._machine import ChunkRemoved, PublishEvents, PublishResult
 from microos.event._record import FAILED_GROUP, PARTITIONS, decode_record, key_hash
-from microos.event._topic import DEAD_LETTER_SUFFIX, TASK_PREFIX, topic_matches
+from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
 from microos.raft.composite import ApplyResult
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
 from microos.testing._sim.simulation import SECOND, Simulation
@@ -158,8 +158,6 @@ class EventChecker:
         self._events[position] = event
         for group in self._groups.values():
             group.add(event, self._sim.now)
-        if record.topic.startswith(TASK_PREFIX):
-            return
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
             failed = record.metadata[FAILED_GROUP]
             self._close(failed, int(record.id.removesuffix(f"/{failed}"), 16))
@@ -178,8 +176,7 @@ class EventChecker:
                     self._sim.sometimes("event.expired")
 
     def _joined(self, join: JoinGroup) -> None:
-        # A task's events may be duplicates, which no handler sees. `tasks.py` checks those groups.
-        if join.group not in self._groups and not join.group.startswith(TASK_PREFIX):
+        if join.group not in self._groups:
             group = self._groups[join.group] = _Group(join.patterns)
             for event in self._events.values():
                 if event.position > join.position:

@@ -35,6 +35,7 @@ from microos.settings import GossipSettings
 from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
 from microos.sync._messages import LockGranted, LockLost
+from microos.task._audit import TaskAuditMachine
 from microos.task._machine import TaskMachine
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import Simulation
@@ -88,6 +89,7 @@ class NodesChecker(LogChecker):
             DataLossMachine(),
             InventoryMachine(),
             tasks,
+            TaskAuditMachine(),
         )
         super().__init__(sim, CompositeMachine(EPOCH, machines))
         self.events = EventChecker(sim, groups)
@@ -161,7 +163,7 @@ class NodesChecker(LogChecker):
         if done is None:
             return
         self.events.committed(entry, done)
-        self.tasks.committed()
+        self.tasks.committed(done)
         if self.kv is not None:
             self.kv.moved(self.ring.state)
         for machine, event in done.events:

@@ -5,23 +5,32 @@
 | task.lost | every acknowledged task runs, and every acknowledged delayed event is published |
 | task.no_effect | a task or delayed event is never stored after a definite error |
 | task.early | nothing runs or is published before some clock has shown its due time |
-| task.cancelled | a task doesn't start after it has been cancelled |
-| task.repeated | a task doesn't start after it has succeeded, however often it is enqueued |
+| task.assignment | no task waits beside a free slot, and no paused or suspected worker gets one |
+| task.concurrency | no more attempts run than a worker's or the cluster's limit allows |
+| task.rate | attempts are assigned no faster than the function's rate |
+| task.dependency | a task starts only after all of its dependencies, and fails only if one has |
+| task.cancelled | a task isn't assigned after it has been cancelled |
+| task.stopped | a running task that is cancelled stops |
+| task.repeated | an attempt starts once, while its task has no other and hasn't succeeded |
 | task.result | a task succeeds only if its function has returned, and with that result |
 | task.cron | every tick becomes exactly one task, or is counted as missed |
 
-A worker that has lost its session may still start an attempt that it had claimed, so such a task is
-exempt from `task.cancelled` and `task.repeated`. `event.once` covers duplicates of delayed events.
+A worker that has lost its session may still start or run an attempt that it had been assigned, so
+such attempts are ignored. `event.once` covers duplicates of delayed events.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 from microos._base.types import SessionId
-from microos.raft.composite import CompositeMachine
-from microos.task._machine import TaskMachine
-from microos.task._record import FINISHED
+from microos.raft.composite import ApplyResult, CompositeMachine
+from microos.task._current import running_attempt
+from microos.task._machine import TaskMachine, TasksChanged
+from microos.task._record import FINISHED, TaskRecord, id_of, task_key
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.checkers.events import EventChecker
 
@@ -31,8 +40,21 @@ TOPIC = "reminder"
 SCHEDULE = "shop.tick"
 TICK_SECONDS = 2
 
+CONCURRENCY = 2
+"""The limit of `shop.work` on each worker."""
+GLOBAL_CONCURRENCY = 1
+"""The limit of `shop.scarce`."""
+RATE = 8.0
+"""The limit of `shop.metered`, which is too low to allow bursts."""
+
 FINISH_WITHIN = 90 * SECOND
 """Nanoseconds for which a run may be extended. A timer can miss a clock step for a minute."""
+
+
+class _Attempt(NamedTuple):
+    id: str
+    name: str
+    session: SessionId
 
 
 class TaskChecker:
@@ -60,8 +82,15 @@ class TaskChecker:
         """The due time of each acknowledged task."""
         self._delayed: dict[str, float] = {}
         """The due time of each acknowledged event that hasn't been published yet."""
-        self._claims: dict[str, set[int]] = {}
-        """The sessions that have claimed each task."""
+        self._assigned: dict[int, _Attempt] = {}
+        """Every attempt that has been assigned, by fencing number."""
+        self._started_fences: set[int] = set()
+        self._running: dict[int, _Attempt] = {}
+        """The attempts whose functions are executing."""
+        self._last_metered: float | None = None
+        self._dependencies: dict[str, list[str]] = {}
+        self._unsuccessful: set[str] = set()
+        """The tasks that have at some time failed or been cancelled."""
         self._failed: list[str] = []
         """The tasks whose only attempt to be enqueued raised a definite error."""
         self._started: set[str] = set()
@@ -74,17 +103,67 @@ class TaskChecker:
     def _fail(self, invariant: str, detail: str) -> None:
         self._sim.fail("safety", f"task.{invariant}", detail)
 
-    def committed(self) -> None:
+    def _get(self, id: str) -> TaskRecord | None:
+        return self._machine.tasks.get(task_key(SCHEDULE, id))
+
+    def committed(self, done: ApplyResult) -> None:
         """Examine the oracle after it has applied an entry."""
-        for id, session in self._machine._running.items():
-            self._claims.setdefault(id, set()).add(session)
+        for _, event in done.events:
+            if isinstance(event, TasksChanged):
+                self._check_assignments()
+                self._check_idle_slots()
+                for id in map(id_of, event.finished):
+                    self._finished(id)
+        self._check_events_and_ticks()
+
+    def _check_assignments(self) -> None:
+        workers = self._machine.workers.state.workers
+        if not workers:
+            self._last_metered = None  # The limit starts afresh with the next worker.
+        for session, worker in workers.items():
+            for fence in sorted(worker.attempts.keys() - self._assigned.keys()):
+                assigned = worker.attempts[fence]
+                attempt = _Attempt(id_of(assigned.key), assigned.function.name, SessionId(session))
+                self._assigned[fence] = attempt
+                if worker.is_paused or worker.is_suspected:
+                    self._fail("assignment", f"{attempt} was assigned to {worker}")
+                if attempt.id in self._cancelled:
+                    self._fail("cancelled", f"{attempt.id} is assigned although it was cancelled")
+                if attempt.name == "shop.metered":
+                    self._check_rate(attempt)
+
+    def _check_rate(self, attempt: _Attempt) -> None:
+        now = self._oracle.time / 1e6
+        if self._last_metered is not None and now - self._last_metered < 1 / RATE - 1e-5:
+            self._fail("rate", f"{attempt.id} follows after {now - self._last_metered:.6f} s")
+        self._last_metered = now
+
+    def _check_idle_slots(self) -> None:
+        if ("shop.work", False) not in self._machine.tasks.queues:
+            return
+        self._sim.sometimes("task.backlog")
+        for worker in self._machine.workers.state.workers.values():
+            busy = sum(each.function.name == "shop.work" for each in worker.attempts.values())
+            if busy < CONCURRENCY and not (worker.is_paused or worker.is_suspected):
+                self._fail("assignment", f"a task is queued beside {worker}")
+
+    def _finished(self, id: str) -> None:
+        task = self._get(id)
+        if task is None or task.state == "succeeded":
+            return
+        self._unsuccessful.add(id)
+        dependencies = self._dependencies.get(id, ())
+        if task.reason == "dependency" and self._unsuccessful.isdisjoint(dependencies):
+            self._fail("dependency", f"{id} has failed, but none of {dependencies} has")
+
+    def _check_events_and_ticks(self) -> None:
         for id in [id for id in self._delayed if self._events.is_published(TOPIC, id)]:
             self._require_due(id, self._delayed.pop(id))
             self._sim.sometimes("task.event_published")
         if (schedule := self._machine.schedules.get(SCHEDULE)) is None:
             return
         self._first_cursor = self._first_cursor or schedule.cursor
-        if (run := self._machine.get(schedule.last_run)) is not None:
+        if (run := self._get(schedule.last_run)) is not None:
             self._due[schedule.last_run] = 0.0
             if self._ticks.setdefault(schedule.last_run, run.serial) != run.serial:
                 self._fail("cron", f"{schedule.last_run} was enqueued twice")
@@ -101,6 +180,9 @@ class TaskChecker:
 
     def enqueued(self, id: str, due: float) -> None:
         self._due[id] = due
+
+    def depends(self, id: str, dependencies: list[str]) -> None:
+        self._dependencies[id] = dependencies
 
     def delayed(self, id: str, due: float) -> None:
         self._delayed[id] = due
@@ -120,17 +202,53 @@ class TaskChecker:
 
     # Workers.
 
-    def starts(self, id: str, due: float) -> None:
+    @contextmanager
+    def running(self, id: str, due: float) -> Iterator[None]:
+        """Wrap the body of a task's function."""
+        local: Any = running_attempt.get()
+        fence = local._assignment.fence
+        attempt = self._assigned[fence]
         self._sim.sometimes("task.restarted" if id in self._started else "task.started")
         self._started.add(id)
         self._require_due(id, due)
+        for dependency in self._dependencies.get(id, ()):
+            task = self._get(dependency)
+            if task is None or task.state != "succeeded":
+                self._fail("dependency", f"{id} starts, but {dependency} is {task}")
+            self._sim.sometimes("task.unblocked")
+        if fence in self._started_fences:
+            self._fail("repeated", f"{attempt} starts twice")
+        self._started_fences.add(fence)
+        self._running[fence] = attempt
+        if attempt.session in self._oracle.sessions():
+            self._check_start(fence, attempt)
+        try:
+            yield
+        finally:
+            del self._running[fence]
+
+    def _check_start(self, fence: int, attempt: _Attempt) -> None:
+        task = self._get(attempt.id)
+        if task is None or task.fence != fence or task.state not in ("running", "cancelled"):
+            self._fail("repeated", f"{attempt} starts, but is {task}")
+        same = [each for each in self._leased() if each.name == attempt.name]
+        on_worker = Counter(each.session for each in same)[attempt.session]
+        if attempt.name == "shop.work" and on_worker > CONCURRENCY:
+            self._fail("concurrency", f"one worker runs too many of {same}")
+        if attempt.name == "shop.scarce" and len(same) > GLOBAL_CONCURRENCY:
+            self._fail("concurrency", f"the cluster runs {same}")
+
+    def _leased(self) -> list[_Attempt]:
+        """Return the executing attempts whose sessions haven't ended."""
         sessions = self._oracle.sessions()
-        if any(SessionId(each) not in sessions for each in self._claims.get(id, ())):
-            return
-        if id in self._cancelled:
-            self._fail("cancelled", f"{id} starts although it was cancelled")
-        elif (task := self._machine.get(id)) is None or task.state != "running":
-            self._fail("repeated", f"{id} starts, but is {task}")
+        return [each for each in self._running.values() if each.session in sessions]
+
+    def is_cancelled(self, id: str) -> bool:
+        task = self._get(id)
+        if task is None or task.state != "cancelled":
+            return False
+        self._sim.sometimes("task.cancelled_while_running")
+        return True
 
     def returns(self, id: str) -> None:
         self._returned.add(id)
@@ -139,27 +257,34 @@ class TaskChecker:
 
     def pending(self, now: float) -> list[str]:
         """Return the acknowledged tasks and events that were due by `now` and are unfinished."""
-        self.committed()
-        tasks = ((id, self._machine.get(id)) for id, due in self._due.items() if due <= now)
+        self._check_events_and_ticks()
+        tasks = ((id, self._get(id)) for id, due in self._due.items() if due <= now)
         unfinished = [id for id, task in tasks if task is None or task.state not in FINISHED]
         schedule = self._machine.schedules.get(SCHEDULE)
         is_overdue = schedule is None or schedule.next_tick <= now
         events = [id for id, due in self._delayed.items() if due <= now]
-        return unfinished + events + [SCHEDULE] * is_overdue
+        return unfinished + events + self._unstopped() + [SCHEDULE] * is_overdue
+
+    def _unstopped(self) -> list[str]:
+        return [each.id for each in self._leased() if self.is_cancelled(each.id)]
 
     def final(self, pending: list[str]) -> None:
-        if pending:
-            detail = {id: self._machine.get(id) for id in pending}
+        if unstopped := self._unstopped():
+            self._sim.fail("liveness", "task.stopped", f"cancelled, but running: {unstopped}")
+        elif pending:
+            detail = {id: self._get(id) for id in pending}
             self._sim.fail("liveness", "task.lost", f"unfinished: {detail}")
         self._machine.check()
         for id in self._failed:
-            if (task := self._machine.get(id)) is not None:
+            if (task := self._get(id)) is not None:
                 self._fail("no_effect", f"{id} was enqueued despite a definite error: {task}")
         for id in self._due:
-            if (task := self._machine.get(id)) is None:
+            if (task := self._get(id)) is None:
                 self._fail("lost", f"{id} has disappeared")
             elif task.state == "succeeded" and id not in self._returned:
                 self._fail("result", f"{id} has succeeded, but its function never returned")
+            elif task.state == "failed" and task.reason == "dependency":
+                self._sim.sometimes("task.dependency_failed")
             elif task.state == "failed" and id not in self._started:
                 self._fail("lost", f"{id} has failed without running: {task}")
             elif id in self._cancelled and task.state != "cancelled":

@@ -2,14 +2,37 @@
 import { useState } from "preact/hooks";
 import * as api from "../api.js";
 import { parseRoute, useFilters, useScope } from "../context.js";
-import { formatAge, formatNumber, formatSeconds } from "../format.js";
+import { formatAge, formatMs, formatNumber, formatSeconds } from "../format.js";
 import { html } from "../html.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
-import { Dialog, EmptyState, ErrorMessage, LoadWarning, NameSelect } from "../widgets.js";
+import {
+  ConfirmName,
+  Dialog,
+  EmptyState,
+  ErrorMessage,
+  LoadWarning,
+  NameSelect,
+} from "../widgets.js";
 
-const STATES = ["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"];
-const LEVELS = { retrying: "warn", failed: "error", stopped: "warn" };
+const STATES = [
+  "scheduled",
+  "blocked",
+  "queued",
+  "running",
+  "retrying",
+  "succeeded",
+  "failed",
+  "cancelled",
+];
+const FINISHED = ["succeeded", "failed", "cancelled"];
+const LEVELS = {
+  retrying: "warn",
+  failed: "error",
+  crashed: "error",
+  interrupted: "warn",
+  stopped: "warn",
+};
 const EXAMPLE = "await node.tasks.enqueue(send_mail, order, delay=3600)";
 
 const linkTo = (filters) => `#/tasks?${new URLSearchParams(filters)}`;
@@ -20,13 +43,30 @@ function formatRelative(unixTime) {
   return seconds > 0 ? `in ${formatSeconds(seconds)}` : formatAge(1000 * unixTime);
 }
 
+function formatRuntime({ state, started, finished }) {
+  const end = finished || (state === "running" && Date.now() / 1000);
+  if (!started || !end) return "";
+  const seconds = Math.max(0, end - started);
+  return seconds < 60 ? formatMs(1000 * seconds) : formatSeconds(seconds);
+}
+
+function formatProgress({ state, progress, progress_message }) {
+  if (progress == null || state === "succeeded") return "";
+  return `${Math.round(100 * progress)}% ${progress_message}`;
+}
+
+function actionsFor(state) {
+  if (!FINISHED.includes(state)) return ["cancel", "delete"];
+  return state === "succeeded" ? ["delete"] : ["retry", "delete"];
+}
+
 // `columns` is a list of [heading, class, function that renders a row's cell].
 function Table({ title, columns, rows }) {
   const renderHeading = ([heading, kind]) => html`
     <th class=${kind}>${heading}</th>
   `;
   const renderRow = (row) => html`
-    <tr key=${row.id ?? row.name}>
+    <tr key=${`${row.name} ${row.id} ${row.number}`}>
       ${columns.map(
         ([, kind, render]) => html`
           <td class=${kind}>${render(row)}</td>
@@ -57,7 +97,11 @@ const SCHEDULE_COLUMNS = [
   ["Schedule", "mid", ({ expression, timezone }) => `${expression} (${timezone})`],
   ["State", "", stateOf],
   ["Next tick", "nowrap", (row) => row.state !== "removed" && formatRelative(row.next_tick)],
-  ["Last run", "mid", (row) => row.last_state && link({ id: row.last_run }, row.last_state)],
+  [
+    "Last run",
+    "mid",
+    (row) => row.last_state && link({ id: row.last_run, task: row.name }, row.last_state),
+  ],
   ["Missed", "n mid", (row) => formatNumber(row.missed)],
   ["Overlapped", "n mid", (row) => formatNumber(row.overlapped)],
 ];
@@ -71,24 +115,39 @@ const COUNT_COLUMNS = [
   ]),
 ];
 
-function TaskDialog({ id, onClose }) {
+const ATTEMPT_COLUMNS = [
+  ["Attempt", "n", ({ number }) => number],
+  ["Outcome", "", ({ outcome }) => stateOf({ state: outcome })],
+  ["Worker", "mid break", ({ worker }) => worker],
+  ["Runtime", "n mid nowrap", formatRuntime],
+  ["Error", "break", ({ error }) => error],
+];
+
+function TaskDialog({ id, name, onClose }) {
   const path = `/tasks/${encodeURIComponent(id)}`;
-  const reply = useApi(path);
+  const query = name ? `?${new URLSearchParams({ name })}` : "";
+  const reply = useApi(path + query);
   const canWrite = useScope("microos:task:write");
   const [{ pending, error }, setRequest] = useState({});
   const task = reply.data ?? {};
   const send = (action) => {
     setRequest({ pending: true });
+    const fail = (error) => setRequest({ error });
+    if (action === "delete") {
+      api.send("DELETE", path + query).then(onClose, fail);
+      return;
+    }
     api
-      .send("POST", `${path}/${action}`, {})
-      .then(
-        () => setRequest({}),
-        (error) => setRequest({ error }),
-      )
+      .send("POST", `${path}/${action}`, { name: task.name })
+      .then(() => setRequest({}), fail)
       .then(reply.retry);
   };
   const button = (action) => html`
-    <button class="btn primary" disabled=${pending} onClick=${() => send(action)}>
+    <button
+      class="btn ${action === "delete" ? "" : "primary"}"
+      disabled=${pending}
+      onClick=${() => send(action)}
+    >
       ${capitalize(action)} task
     </button>
   `;
@@ -98,11 +157,18 @@ function TaskDialog({ id, onClose }) {
   const fields = [
     ["Task", task.name],
     ["State", task.state && stateOf(task)],
+    ["Progress", formatProgress(task)],
+    ["Waiting for", task.after?.join(", ")],
+    ["Priority", task.priority],
     ["Attempts", task.attempts],
-    ...["enqueued", "due", "finished"].map((time) => [
+    ["Crashes", task.crashes],
+    ["Interruptions", task.interruptions],
+    ["Worker", task.worker],
+    ...["enqueued", "due", "expires", "started", "finished"].map((time) => [
       capitalize(time),
       task[time] && formatRelative(task[time]),
     ]),
+    ["Runtime", formatRuntime(task)],
     ["Arguments", task.arguments_json, "mono"],
     ["Result", task.result_json, "mono"],
     ["Error", task.error, "mono error"],
@@ -119,6 +185,18 @@ function TaskDialog({ id, onClose }) {
         <${LoadWarning} error=${reply.error} />
         <dl class="kv">${fields.filter(([, value]) => value).map(renderField)}</dl>
         ${
+          task.history?.length > 0 &&
+          html`
+            <${Table} title="Attempts" columns=${ATTEMPT_COLUMNS} rows=${task.history} />
+          `
+        }
+        ${
+          task.traceback &&
+          html`
+            <pre class="code wrap">${task.traceback}</pre>
+          `
+        }
+        ${
           error &&
           html`
             <${ErrorMessage} error=${error} />
@@ -126,11 +204,64 @@ function TaskDialog({ id, onClose }) {
         }
         <div class="row" style="justify-content:flex-end">
           <button class="btn" onClick=${onClose}>Close</button>
-          ${canWrite && task.cancellable && button("cancel")}
-          ${canWrite && task.state === "failed" && button("retry")}
+          ${canWrite && task.state && actionsFor(task.state).map(button)}
         </div>
       </div>
     <//>
+  `;
+}
+
+function BulkDialog({ action, name, state, onClose }) {
+  const [typed, setTyped] = useState("");
+  const [{ pending, error }, setRequest] = useState({});
+  const title = `${capitalize(action)} all ${state} tasks`;
+  const onSubmit = (event) => {
+    event.preventDefault();
+    setRequest({ pending: true });
+    api
+      .send("POST", "/task-batches", { action, name, state })
+      .then(onClose, (error) => setRequest({ error }));
+  };
+  return html`
+    <${Dialog} label=${title} onClose=${onClose}>
+      <form class="stack" style="padding:1.25rem" onSubmit=${onSubmit}>
+        <h2 class="break">${title}</h2>
+        <div class="note warn">
+          <${ConfirmName} name=${name} typed=${typed} onInput=${setTyped}>
+            This includes the tasks that aren't listed here.
+          <//>
+        </div>
+        ${
+          error &&
+          html`
+            <${ErrorMessage} error=${error} />
+          `
+        }
+        <div class="row" style="justify-content:flex-end">
+          <button type="button" class="btn" onClick=${onClose}>Close</button>
+          <button class="btn primary" disabled=${typed !== name || pending}>${title}</button>
+        </div>
+      </form>
+    <//>
+  `;
+}
+
+// The buttons appear once the list is filtered by both a function and a state.
+function BulkActions({ name, state }) {
+  const canWrite = useScope("microos:task:write");
+  const [action, setAction] = useState();
+  if (!canWrite || !name || !state) return null;
+  const button = (each) => html`
+    <button class="btn" onClick=${() => setAction(each)}>${capitalize(each)} all</button>
+  `;
+  return html`
+    ${actionsFor(state).map(button)}
+    ${
+      action &&
+      html`
+        <${BulkDialog} action=${action} name=${name} state=${state} onClose=${() => setAction()} />
+      `
+    }
   `;
 }
 
@@ -144,12 +275,18 @@ function Overview({ counts, filters, tools }) {
       <//>
     `;
   const taskColumns = [
-    ["ID", "", ({ id }) => link({ ...filters, id }, id)],
+    ["ID", "", ({ id, name }) => link({ ...filters, id, task: name }, id)],
     ["Task", "mid", ({ name }) => name],
     ["State", "", stateOf],
     ["Attempts", "n mid", ({ attempts }) => attempts],
     ["Due", "nowrap", ({ due }) => formatRelative(due)],
-    ["Last error", "mid break", ({ error }) => error],
+    ["Runtime", "n mid nowrap", formatRuntime],
+    ["Worker", "mid break", ({ worker }) => worker],
+    [
+      "Progress or last error",
+      "mid break",
+      (row) => (row.state === "running" && formatProgress(row)) || row.error,
+    ],
   ];
   const renderWarning = ({ name }) => html`
     <p class="note warn">
@@ -168,11 +305,14 @@ function Overview({ counts, filters, tools }) {
   return html`
     <div class="stack" style="gap:2rem">
       <${LoadWarning} error=${tasks.error ?? schedules.error} />
-      ${counts.filter((row) => !row.has_workers && row.queued + row.retrying).map(renderWarning)}
+      ${counts.filter((row) => !row.has_workers && row.queued).map(renderWarning)}
       ${table("Schedules", SCHEDULE_COLUMNS, schedules.data)}
       ${table("Tasks by state", COUNT_COLUMNS, counts)}
       <div class="stack">
-        <div class="row" style="flex-wrap:wrap">${tools}</div>
+        <div class="row" style="flex-wrap:wrap">
+          ${tools}
+          <${BulkActions} name=${filters.name} state=${filters.state} />
+        </div>
         ${table("Latest tasks", taskColumns, tasks.data) || (tasks.data && noMatch)}
       </div>
     </div>
@@ -206,7 +346,7 @@ export default function Tasks() {
     ${
       id &&
       html`
-        <${TaskDialog} key=${id} id=${id} onClose=${closeDialog} />
+        <${TaskDialog} key=${id} id=${id} name=${query.get("task")} onClose=${closeDialog} />
       `
     }
   `;

@@ -1,0 +1,262 @@
+"""The main program of a child process that runs `def` tasks (`task/_process_pool.py`).
+
+The child imports the application, and opens a client node with its parent's front end, middleware
+and lifespan hooks. That node announces no service and holds no lease. It runs the attempts that the
+parent sends, one at a time, until the parent closes the socket.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import pickle
+import signal
+import socket
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext, suppress
+from functools import partial
+from importlib import import_module
+from multiprocessing import spawn
+from typing import Any
+
+import trio
+
+from microos._base import limits, platform
+from microos._base.forks import close_in_children
+from microos._cluster.admission.credentials import FILE
+from microos._endpoints.remote import DECLARATION
+from microos._execution.current_node import lazy_substitutes
+from microos._execution.portal.front_ends import AdapterFactory, front_ends_of, same_loop_adapter
+from microos._execution.portal.node_thread import NodeThread
+from microos._execution.portal.threads import ThreadBlock
+from microos._node.internals import features_of
+from microos._node.node import Node
+from microos._startup.open import opener
+from microos._storage.disk import Disk
+from microos._storage.files import write_small
+from microos._storage.memory import MemoryDisk
+from microos._telemetry.log_record import describe_error, safe_excerpt
+from microos.log._forwarding import forward_logs, pack_exception
+from microos.service._service import Service, unannounced_service
+from microos.task._attempt import LocalAttempt
+from microos.task._child_messages import (
+    LENGTH,
+    ChildApplication,
+    ChildFailed,
+    ChildFinished,
+    ChildLog,
+    ChildProgress,
+    ChildReady,
+    ChildReturned,
+    ChildSetup,
+    ImportPath,
+    frame,
+)
+from microos.task._importability import MAIN_MODULES, resolve
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+def main() -> None:
+    channel, lifeline = map(int, sys.argv[1:3])
+    platform.die_with_parent(lifeline)
+    _leave_signals_to_parent()
+    parent = _Parent(channel)
+    setup = parent.receive()
+    if setup is None:
+        return
+    try:
+        _TaskProcess(parent, setup).run()
+    except BaseException as error:  # This includes a `sys.exit` in the application's imports.
+        text = safe_excerpt("".join(traceback.format_exception(error)), 4 * limits.TRACEBACK_LENGTH)
+        problem = describe_error(error, limits.HANDLER_ERROR_LENGTH)
+        parent.send(ChildFailed(problem, text[-limits.TRACEBACK_LENGTH :]))
+        _exit(1)
+    _exit(0)
+
+
+def _exit(status: int) -> None:
+    """Exit without waiting for the threads that tasks have left behind."""
+    atexit._run_exitfuncs()
+    _flush_output()
+    os._exit(status)
+
+
+def _leave_signals_to_parent() -> None:
+    """Survive a SIGTERM to every process of a service, so that the grace period applies."""
+    # Unlike `SIG_IGN`, a handler isn't inherited by the programs that a task runs.
+    for number in STOP_SIGNALS:
+        signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+    def restore() -> None:
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+
+    os.register_at_fork(after_in_child=restore)
+
+
+class _Parent:
+    """The child's end of the socket, and the `AttemptListener` of its attempts."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.socket = socket.socket(fileno=descriptor)
+        self.socket.set_inheritable(False)
+        self._sending = threading.RLock()  # The garbage collector may log in the middle of a send.
+        self._is_forked = False
+        close_in_children(self, _Parent._detach)
+
+    def _detach(self) -> None:
+        self._is_forked = True
+        self.socket.close()
+
+    def send(self, message: object) -> None:
+        """Send a message from any thread."""
+        if not self._is_forked:
+            data = frame(message)
+            with self._sending, suppress(OSError):  # This process is about to die with its parent.
+                self.socket.sendall(data)
+
+    def receive(self) -> Any:
+        """Return the next message, or None if the parent has no more."""
+        header = self._read(LENGTH.size)
+        data = header and self._read(LENGTH.unpack(header)[0])
+        return pickle.loads(data) if data else None
+
+    def _read(self, size: int) -> bytes:
+        data = bytearray()
+        with suppress(OSError):
+            while len(data) < size and (chunk := self.socket.recv(size - len(data))):
+                data += chunk
+        return bytes(data) if len(data) == size else b""
+
+    def on_progress(self, fraction: float, message: str) -> None:
+        self.send(ChildProgress(fraction, message))
+
+    def on_return(self) -> None:
+        self.send(ChildReturned())
+
+    def on_overdue(self) -> None:
+        pass  # The parent kills this process.
+
+
+class _TaskProcess:
+    def __init__(self, parent: _Parent, setup: ChildSetup) -> None:
+        self._parent = parent
+        self._setup = setup
+        self._node: Node | None = None
+        self._early_client: Any = None
+        self._cleanup = ExitStack()
+
+    def run(self) -> None:
+        application = self._setup.application
+        for service in application.services:
+            lazy_substitutes[service.name] = self._node_for_lazy
+        with self._cleanup:
+            services = _import_services(application)
+            middleware = pickle.loads(application.middleware)
+            forward_logs(lambda data: self._parent.send(ChildLog(data)), self._setup.log_levels)
+            serve = partial(self._serve, self._opener(services, middleware))
+            if application.front_end == "asyncio":
+                # Only this front end needs asyncio.
+                from microos._execution.portal.event_loop import run_beside_asyncio
+
+                run_beside_asyncio(serve)
+            elif application.front_end == "trio":
+                trio.run(serve, same_loop_adapter)
+            else:
+                trio.run(serve, lambda portal, threads: threads)
+
+    def _opener(
+        self, services: list[Service], middleware: list[Any]
+    ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
+        setup = self._setup
+        key_store: Callable[[], AbstractAsyncContextManager[Disk]] | None = None
+        if setup.credential is not None:
+            disk: Disk = MemoryDisk().attach()
+            trio.run(write_small, disk, FILE, setup.credential)
+            key_store = partial(nullcontext[Disk], disk)
+        return opener(
+            services,
+            (),
+            setup.settings,
+            middleware,
+            None,
+            True,
+            member_dir=setup.credential_dir,
+            key_store=key_store,
+        )
+
+    def _node_for_lazy(self) -> Any:
+        """Return the node that stands in for the application's `blocking.lazy` node."""
+        if self._node is not None:
+            return front_ends_of(self._node).node_for_threads
+        # The application is still being imported, so the node for its tasks can't exist yet.
+        if self._early_client is None:
+            known = self._setup.application.services
+            services = [unannounced_service(each.name, each.version, (), ()) for each in known]
+            manager = self._opener(services, [])(lambda portal, threads: threads)
+            block = ThreadBlock(
+                lambda entered, done: NodeThread(manager, entered, done),
+                lambda node: front_ends_of(node).node_for_threads,
+            )
+            self._early_client = self._cleanup.enter_context(block)
+        return self._early_client
+
+    async def _serve(
+        self,
+        open_node: Callable[[AdapterFactory], AbstractAsyncContextManager[Node]],
+        make_adapter: AdapterFactory,
+    ) -> None:
+        parent = self._parent
+        async with open_node(make_adapter) as node:
+            self._node = node
+            kernel = features_of(node).kernel
+            functions = {each.endpoint.name: each for each in features_of(node).host.tasks()}
+            parent.send(ChildReady(node.id))
+            while True:
+                await trio.lowlevel.wait_readable(parent.socket)
+                assignment = parent.receive()
+                if assignment is None:
+                    return
+                attempt = LocalAttempt(kernel, functions[assignment.name], assignment, parent)
+                end = await attempt.run()
+                exception = b"" if end.exception is None else pack_exception(end.exception)
+                _flush_output()
+                memory = platform.resident_memory()
+                parent.send(ChildFinished(end.outcome, exception, end.retry_delay, memory))
+
+
+def _flush_output() -> None:
+    """Write what a task has printed, which killing the next one would otherwise lose."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):
+            stream.flush()
+
+
+def _import_services(application: ChildApplication) -> list[Service]:
+    if application.uses_django:
+        sys.argv = list(application.preparation["sys_argv"])  # type: ignore[call-overload]
+        import_module("django").setup()
+    spawn.prepare(application.preparation)
+    return [
+        unannounced_service(
+            service.name,
+            service.version,
+            [getattr(_load(path), DECLARATION) for path in service.tasks],
+            [_load(path) for path in service.lifespans],
+        )
+        for service in application.services
+    ]
+
+
+def _load(path: ImportPath) -> Any:
+    if path.module not in MAIN_MODULES:
+        import_module(path.module)
+    found = resolve(path)
+    if found is None:
+        raise ImportError(f"module {path.module!r} has no attribute {path.qualified_name!r}")
+    return found

@@ -1,0 +1,128 @@
+"""Passes a child process's log records to its parent, whose handlers then emit them.
+
+The child imports the application, and so may configure the same handlers as its parent. Those are
+removed, or each line would appear twice. Handlers that the child adds later stay in place.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+from collections.abc import Callable
+from contextlib import suppress
+
+from tblib import pickling_support  # type: ignore[import-untyped]
+
+from microos._base import limits
+from microos._telemetry.log_record import describe_error
+from microos.log._formats import (
+    IMMUTABLE,
+    NODE_LOGGER,
+    SPAN,
+    add_ids,
+    snapshot_record,
+    snapshot_value,
+    tracebacks_of,
+)
+from microos.log._logger import StructuredMessage
+from microos.log._output import uninstall
+
+
+def _loggers() -> list[logging.Logger]:
+    known = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(each for each in known if isinstance(each, logging.Logger))]
+
+
+def log_levels() -> dict[str, int]:
+    """Return the levels that have been set in this process, by logger name."""
+    return {logger.name: logger.level for logger in _loggers() if logger.level}
+
+
+def forward_logs(send: Callable[[bytes], None], levels: dict[str, int]) -> None:
+    """Replace this process's log handlers with one that calls `send`, from any thread."""
+    uninstall()
+    for name, level in levels.items():
+        logging.getLogger(name).setLevel(level)
+    handler = _ForwardingHandler(send)
+    for logger in _loggers():
+        logger.handlers.clear()
+        if logger is logging.root or not logger.propagate:
+            logger.addHandler(handler)
+
+
+class _ForwardingHandler(logging.Handler):
+    def __init__(self, send: Callable[[bytes], None]) -> None:
+        super().__init__()
+        self._send = send
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if _is_routine(record):
+            return
+        try:
+            self._send(pickle.dumps(_portable_attributes(record)))
+        except Exception:
+            self.handleError(record)
+
+
+def _is_routine(record: logging.LogRecord) -> bool:
+    """Return whether the child's node merely says what its parent's node says too."""
+    if record.name != NODE_LOGGER or not isinstance(record.msg, StructuredMessage):
+        return False
+    return record.levelno < logging.WARNING or record.msg.text.startswith(("gossip.", "ring."))
+
+
+def _portable_attributes(record: logging.LogRecord) -> dict[str, object]:
+    """Return a record's attributes in a form that the parent is certain to unpickle."""
+    add_ids(record)
+    attributes = {
+        name: value if name == SPAN else snapshot_value(value)
+        for name, value in vars(record).items()
+        if name not in ("msg", "args", "exc_info")
+    }
+    arguments = record.args or ()
+    is_plain = isinstance(arguments, tuple) and all(type(each) in IMMUTABLE for each in arguments)
+    if isinstance(record.msg, StructuredMessage):
+        attributes["msg"] = snapshot_record(record).msg
+    elif isinstance(record.msg, dict) and not arguments:  # structlog
+        attributes["msg"] = {str(key): snapshot_value(value) for key, value in record.msg.items()}
+    elif type(record.msg) is str and is_plain:
+        # Error trackers group records by their template.
+        attributes["msg"] = record.msg
+        attributes["args"] = arguments
+    else:
+        attributes["msg"] = record.getMessage()
+    if record.exc_info and record.exc_info[1] is not None:
+        attributes["exc_text"] = tracebacks_of(record)[0]
+        attributes["exc_info"] = pack_exception(record.exc_info[1])
+    return attributes
+
+
+def emit_forwarded(data: bytes) -> None:
+    """Pass a record from `forward_logs` to this process's handlers."""
+    attributes = pickle.loads(data)
+    if packed := attributes.get("exc_info"):
+        error = unpack_exception(packed)
+        attributes["exc_info"] = (type(error), error, error.__traceback__)
+    # An exception in the application's filter or handler must not stop the node.
+    with suppress(Exception):
+        logging.getLogger(attributes["name"]).handle(logging.makeLogRecord(attributes))
+
+
+def pack_exception(error: BaseException) -> bytes:
+    """Serialize an exception with its traceback and its causes, as far as that is possible."""
+    substitute = RuntimeError(describe_error(error, limits.HANDLER_ERROR_LENGTH))
+    substitute.__traceback__ = error.__traceback__
+    pickles: list[bytes] = []
+    for each in (error, substitute):
+        with suppress(Exception):  # Its attributes may be anything, such as a lock.
+            pickling_support.install(each)
+            pickles.append(pickle.dumps(each))
+    return pickle.dumps(pickles)
+
+
+def unpack_exception(data: bytes) -> BaseException:
+    for candidate in pickle.loads(data):
+        with suppress(Exception):  # Its class may not exist here, or reject its own arguments.
+            error: BaseException = pickle.loads(candidate)
+            return error
+    return RuntimeError("the exception could not be transferred from the child process")

@@ -1,0 +1,106 @@
+"""The long poll through which a worker learns from a member what to start and what to stop."""
+
+from math import inf
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._cluster.consensus.ask_member.queries import MemberQuery
+from microos._security.access import current_client
+from microos.task._record import Number, id_of
+from microos.task._store import POLL_WAIT, TaskStore
+
+RESPONSE_BYTES = 4 * limits.MIB
+"""The size of the arguments after which a response leaves further tasks to the next poll."""
+
+
+class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One attempt of a task."""
+
+    id: str
+    name: str
+    fence: int
+    arguments: bytes = b""
+    span: bytes = b""
+    attempt: int = 1
+    setbacks: int = 0
+    """The number of failures and crashes so far, from which the backoff follows."""
+    expires: float | None = None
+
+
+class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
+    session: Number
+    accepted: Number
+    """The highest fencing number that the worker has accepted."""
+    stopping: Annotated[frozenset[Number], msgspec.Meta(max_length=1 << 20)]
+    """The cancelled attempts that the worker already knows about."""
+
+
+class WorkerNews(msgspec.Struct, frozen=True, array_like=True):
+    is_registered: bool
+    """False if the worker's session has ended, or a restore has replaced the workers."""
+    assigned: list[Assignment] = []
+    """In ascending order of their fencing numbers."""
+    cancelled: list[Assignment] = []
+
+
+class AssignmentFeed:
+    """Polls for this node's worker, and serves the polls of other nodes' workers."""
+
+    def __init__(self, store: TaskStore) -> None:
+        self._store = store
+        self._machine = store.machine
+        self._polls = MemberQuery(
+            store.kernel,
+            "microos.task.assignments",
+            Decoder[PollAssignments](PollAssignments),
+            Decoder[WorkerNews](WorkerNews),
+            self._respond,
+            wait=POLL_WAIT,
+            authorize=self._authorize,
+        )
+
+    async def poll(self, request: PollAssignments) -> WorkerNews:
+        """Wait for news, for as long as it takes to find a member that has a leader."""
+        return await self._polls.query(request, inf)
+
+    def _authorize(self, request: PollAssignments) -> None:
+        worker = self._machine.workers.state.workers.get(request.session)
+        if worker is not None and worker.registration.node_id != current_client():
+            self._store.kernel.access.reject("task worker", "it belongs to another node")
+
+    async def _respond(self, request: PollAssignments) -> WorkerNews:
+        news = self._collect(request)
+        if news.assigned or news.cancelled or not news.is_registered:
+            return news
+        await self._store.wait_for_change([request.session], POLL_WAIT)
+        return self._collect(request)
+
+    def _collect(self, request: PollAssignments) -> WorkerNews:
+        worker = self._machine.workers.state.workers.get(request.session)
+        if worker is None:
+            return WorkerNews(is_registered=False)
+        news = WorkerNews(is_registered=True)
+        size = 0
+        for fence, attempt in worker.attempts.items():
+            if attempt.is_cancelled:
+                if fence not in request.stopping:
+                    name = attempt.function.name
+                    news.cancelled.append(Assignment(id_of(attempt.key), name, fence))
+            elif fence > request.accepted and size < RESPONSE_BYTES:
+                task = self._machine.tasks[attempt.key]
+                size += len(task.payload)
+                assignment = Assignment(
+                    id=id_of(attempt.key),
+                    name=task.name,
+                    fence=fence,
+                    arguments=task.payload,
+                    span=task.span,
+                    attempt=task.attempts,
+                    setbacks=task.failures + task.crashes,
+                    expires=task.expires,
+                )
+                news.assigned.append(assignment)
+        return news

@@ -1,0 +1,225 @@
+"""Runs one attempt of a task in this process: on the event loop, or in a thread.
+
+A child process runs its attempts with this module too, while its parent watches the clock.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import NamedTuple, Protocol
+
+import trio
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.exceptions import origin_of, unwrap_group
+from microos._cluster.calls.incoming import NO_METADATA, IncomingCall
+from microos._cluster.kernel import Kernel
+from microos._execution.portal.activity import Activity
+from microos._telemetry.log_record import describe_error, safe_excerpt
+from microos.errors import MicroosError, RejectedError, RemoteError
+from microos.rpc.failure import error_to_frame
+from microos.task._assignments import Assignment
+from microos.task._commands import AttemptOutcome
+from microos.task._current import CurrentTask, RetryLater, running_attempt
+from microos.task._function import BoundTask
+
+CANCELLATION_GRACE = 5.0
+"""Seconds that a cancelled `async def` function may take to exit before it counts as overdue."""
+
+
+class AttemptEnd(NamedTuple):
+    """An outcome, with what only its worker needs to know."""
+
+    outcome: AttemptOutcome
+    exception: BaseException | None = None
+    """What the function raised, for the log."""
+    retry_delay: float | None = None
+    """The seconds that the function asked to wait by raising `RetryLater`."""
+
+
+class AttemptListener(Protocol):
+    """Hears from a running attempt, in the node's thread unless noted."""
+
+    def on_progress(self, fraction: float, message: str) -> None: ...
+    def on_overdue(self) -> None: ...
+    def on_return(self) -> None:
+        """Called in the function's thread, before its return value is encoded."""
+
+
+class Attempt(Protocol):
+    """An attempt in this process or in a child."""
+
+    async def run(self) -> AttemptEnd:
+        """Run the function, and return only once it is no longer running."""
+
+    def stop(self, reason: str) -> None:
+        """Interrupt the function, or keep it from starting."""
+
+
+class LocalAttempt:
+    """A `RunningAttempt` and an `Attempt` in this process.
+
+    An `async def` function is cancelled at its timeout. A thread can't be, so it is reported as
+    overdue and left to finish.
+    """
+
+    def __init__(
+        self, kernel: Kernel, function: BoundTask, assignment: Assignment, listener: AttemptListener
+    ) -> None:
+        self.task = CurrentTask(assignment.id, assignment.name, assignment.attempt, self)
+        self.is_blocking = not function.endpoint.is_async
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._function = function
+        self._assignment = assignment
+        self._listener = listener
+        self._scope = trio.CancelScope()
+        self._stop_reason = ""
+        # The function's thread writes these.
+        self._has_started = False
+        self._has_returned = False
+        self._result: tuple[bytes, Exception | None] | None = None
+        self._progress = (0.0, "")
+        self._is_progress_posted = False
+
+    def stop(self, reason: str) -> None:
+        self._stop_reason = reason
+        self._scope.cancel()
+
+    async def run(self) -> AttemptEnd:
+        clock = self._clock
+        timeout_at = clock.now() + self._function.endpoint.options.timeout
+        error: MicroosError | None = None
+        activity = Activity()
+        cancel_alarm = None
+        if self.is_blocking and timeout_at < inf:
+            cancel_alarm = clock.call_at(timeout_at, self._listener.on_overdue)
+        # A thread's late success counts, so its calls must keep working after the timeout.
+        deadline = inf if self.is_blocking else timeout_at
+        token = running_attempt.set(self)
+        try:
+            with activity, self._scope, clock.timeout_at(deadline):
+                await self._function.handler(self._incoming_call(deadline))
+        except MicroosError as raised:
+            error = raised
+        finally:
+            running_attempt.reset(token)
+        if self._result is None and error is None:
+            await self._wait_exited(activity)
+        if cancel_alarm is not None:
+            cancel_alarm()
+        if activity.was_interrupted:
+            self._stop_reason = "the application's event loop has stopped"
+        return self._conclude(error)
+
+    async def _wait_exited(self, activity: Activity) -> None:
+        """Wait for cancelled code to exit, so that its slot isn't given away too early."""
+        if not self.is_blocking:
+            with self._clock.timeout_at(self._clock.now() + CANCELLATION_GRACE):
+                await activity.wait_ended()
+                return
+            self._listener.on_overdue()
+        await activity.wait_ended()
+
+    def _incoming_call(self, deadline: float) -> IncomingCall:
+        assignment = self._assignment
+        return IncomingCall(
+            assignment.name,
+            assignment.arguments,
+            self._kernel.node_id,
+            deadline,
+            assignment.attempt,
+            NO_METADATA,
+            span=assignment.span,
+            is_own=True,
+            on_start=self._note_start,
+            span_fields={"task": assignment.id, "attempt": assignment.attempt},
+        )
+
+    def _conclude(self, error: MicroosError | None) -> AttemptEnd:
+        if error is None and self._result is not None:
+            return self._success(*self._result)
+        if error is None and self._has_returned:
+            problem = "the attempt ended before its return value was encoded"
+            return AttemptEnd(AttemptOutcome("succeeded", problem))
+        if error is None and not self._has_started:
+            return AttemptEnd(AttemptOutcome("unstarted"))
+        if self._stop_reason:
+            return AttemptEnd(AttemptOutcome("interrupted", self._stop_reason))
+        if error is None:
+            return timed_out(self._function, "cancelled")
+        return self._failure(error)
+
+    def _success(self, data: bytes, error: Exception | None) -> AttemptEnd:
+        if error is None:
+            return AttemptEnd(AttemptOutcome("succeeded", data=data))
+        problem = describe_error(error, limits.HANDLER_ERROR_LENGTH)
+        return AttemptEnd(AttemptOutcome("succeeded", problem), error)
+
+    def _failure(self, error: MicroosError) -> AttemptEnd:
+        """Classify the error that a call's caller would have received."""
+        if isinstance(error, RejectedError) and origin_of(error) == "request":
+            error.args = (
+                f"{error}; the task was enqueued for a different signature, and is kept until you "
+                "retry it with a compatible function or delete it",
+            )
+            return AttemptEnd(AttemptOutcome("mismatched", _excerpt(error), _pack(error)))
+        raised: BaseException = error
+        if isinstance(error, RemoteError) and error.__context__ is not None:
+            raised = error.__context__
+        if isinstance(request := unwrap_group(raised), RetryLater):
+            outcome = AttemptOutcome(
+                "failed", f"RetryLater: {_excerpt(request, 500)}", _pack(error)
+            )
+            return AttemptEnd(outcome, retry_delay=request.delay)
+        outcome = AttemptOutcome(
+            "rejected" if isinstance(error, RejectedError) else "failed",
+            describe_error(unwrap_group(raised), limits.HANDLER_ERROR_LENGTH),
+            _pack(error),
+            self._function.endpoint.format_traceback(raised),
+        )
+        return AttemptEnd(outcome, raised)
+
+    # Called in the function's thread.
+
+    def _note_start(self) -> None:
+        self._has_started = True
+
+    def note_return(self, value: object) -> None:
+        self._has_returned = True
+        if value is not None:
+            self._listener.on_return()
+
+    def note_result(self, data: bytes, error: Exception | None = None) -> None:
+        self._result = (data, error)
+
+    def set_progress(self, fraction: float, message: str) -> None:
+        self._progress = (fraction, message)
+        if not self._is_progress_posted:
+            self._is_progress_posted = True
+            self._kernel.tasks.portal.post(self._pass_on_progress)
+
+    def _pass_on_progress(self) -> None:
+        # The flag is cleared first, so that a value that is set from here on is posted again.
+        self._is_progress_posted = False
+        self._listener.on_progress(*self._progress)
+
+
+def timed_out(function: BoundTask, action: str) -> AttemptEnd:
+    """Return the end of an attempt that was cancelled or killed at its timeout."""
+    timeout = function.endpoint.options.timeout
+    problem = (
+        f"the attempt timed out after {timeout:g} s and was {action}; raise the `timeout` of "
+        "`Service.task` if it needs longer"
+    )
+    error = RemoteError(f"{function.endpoint.name}: {problem}", reason="timeout")
+    return AttemptEnd(AttemptOutcome("failed", problem, _pack(error)))
+
+
+def _excerpt(error: BaseException, length: int = limits.HANDLER_ERROR_LENGTH) -> str:
+    return safe_excerpt(error, length)
+
+
+def _pack(error: MicroosError) -> bytes:
+    return encode(error_to_frame(1, error, None))

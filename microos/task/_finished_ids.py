@@ -1,0 +1,134 @@
+"""Remembers the IDs and outcomes of finished tasks whose records had to make room.
+
+An entry takes 25 bytes, so half a million fit into 13 MB. In place of the ID it holds a 128-bit
+cryptographic hash, for which not even an attacker can find a collision. Entries are spread over
+4096 buckets, and a lookup scans one of them.
+
+Each bucket is in insertion order, and `order` lists the bucket of every entry. The oldest entry is
+therefore the first one in the bucket that `order` names first.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from math import ceil, inf
+from struct import Struct
+
+import msgspec
+
+from microos.errors import RemoteProtocolError
+
+BUCKETS = 4096
+
+NAMES_MAX = 1 << 16
+"""The number of functions that the entries can refer to."""
+
+DIGEST_SIZE = 16
+
+_entry = Struct("<16sH?I")
+"""The hash of a key, its function's number, whether it succeeded, and when it finished."""
+
+_bucket_number = Struct("<H")
+
+
+class FinishedIdsState(msgspec.Struct, array_like=True):
+    buckets: dict[int, bytearray] = {}
+    order: bytearray = msgspec.field(default_factory=bytearray)
+    names: list[str] = []
+    uses: list[int] = []
+    """The number of entries that refer to each name. A name without any may be overwritten."""
+
+
+class FinishedIds:
+    """A queue of finished tasks that can be searched by key."""
+
+    def __init__(self, state: FinishedIdsState) -> None:
+        self.state = state
+        stored = sum(map(len, state.buckets.values()))
+        if stored != len(self) * _entry.size or len(state.names) != len(state.uses):
+            raise RemoteProtocolError("malformed table of finished tasks: the sizes don't match")
+        self.numbers = {name: n for n, name in enumerate(state.names) if state.uses[n]}
+        """The number of each function that has entries."""
+
+    def __len__(self) -> int:
+        return len(self.state.order) // _bucket_number.size
+
+    def find(self, key: str) -> tuple[str, bool] | None:
+        """Return a task's function and whether it succeeded, or None if it is unknown."""
+        found = self._locate(key)
+        if found is None:
+            return None
+        _, number, has_succeeded, _ = _entry.unpack_from(*found)
+        return self.state.names[number], has_succeeded
+
+    def add(self, key: str, name: str, has_succeeded: bool, time: float) -> bool:
+        """Remember a task, or return False if there are too many different functions."""
+        state = self.state
+        number = self._number_for(name)
+        if number is None:
+            return False
+        state.uses[number] += 1
+        digest, bucket_number = _hash(key)
+        bucket = state.buckets.setdefault(bucket_number, bytearray())
+        bucket += _entry.pack(digest, number, has_succeeded, min(ceil(time), 0xFFFFFFFF))
+        state.order += _bucket_number.pack(bucket_number)
+        return True
+
+    def erase(self, key: str) -> None:
+        """Make a key unknown. Its entry keeps its place, because `order` counts on it."""
+        if (found := self._locate(key)) is not None:
+            bucket, offset = found
+            bucket[offset : offset + DIGEST_SIZE] = bytes(DIGEST_SIZE)
+
+    @property
+    def oldest_time(self) -> float:
+        """When the task of the oldest entry finished, or infinity if there is none."""
+        if not self.state.order:
+            return inf
+        (bucket_number,) = _bucket_number.unpack_from(self.state.order)
+        return float(_entry.unpack_from(self.state.buckets[bucket_number])[3])
+
+    def remove_oldest(self) -> None:
+        state = self.state
+        (bucket_number,) = _bucket_number.unpack_from(state.order)
+        del state.order[: _bucket_number.size]
+        bucket = state.buckets[bucket_number]
+        number = _entry.unpack_from(bucket)[1]
+        del bucket[: _entry.size]
+        if not bucket:
+            del state.buckets[bucket_number]
+        state.uses[number] -= 1
+        if not state.uses[number]:
+            del self.numbers[state.names[number]]
+
+    def _number_for(self, name: str) -> int | None:
+        state = self.state
+        if name in self.numbers:
+            return self.numbers[name]
+        if len(self.numbers) == NAMES_MAX:
+            return None
+        if len(self.numbers) == len(state.names):
+            state.names.append(name)
+            state.uses.append(0)
+        number = state.uses.index(0)
+        state.names[number] = name
+        self.numbers[name] = number
+        return number
+
+    def _locate(self, key: str) -> tuple[bytearray, int] | None:
+        """Return the bucket that holds a key's entry, and the entry's offset in it."""
+        if not self.state.order:
+            return None
+        digest, bucket_number = _hash(key)
+        bucket = self.state.buckets.get(bucket_number)
+        if bucket is None:
+            return None
+        offset = bucket.find(digest)
+        while offset > 0 and offset % _entry.size:  # The match straddles two entries.
+            offset = bucket.find(digest, offset + 1)
+        return None if offset < 0 else (bucket, offset)
+
+
+def _hash(key: str) -> tuple[bytes, int]:
+    digest = blake2b(key.encode(), digest_size=DIGEST_SIZE).digest()
+    return digest, _bucket_number.unpack_from(digest)[0] % BUCKETS

@@ -1,0 +1,187 @@
+"""A task function, with the options that `Service.task` has validated."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import wraps
+from numbers import Real
+from typing import Any, Literal, NamedTuple
+
+from microos._base import limits
+from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.backoff import Backoff
+from microos._cluster.calls.incoming import Handler
+from microos._endpoints.endpoint import Endpoint
+from microos._endpoints.types import is_async
+from microos.errors import LimitError
+from microos.task._commands import FunctionSpec
+from microos.task._current import RETRY_DELAY_MAX, running_attempt
+from microos.task._record import check_task_name
+
+TaskExecutor = Literal["process", "thread"]
+
+BACKOFF_JITTER = (0.9, 1.1)
+"""Keeps tasks that failed together from all being retried in the same instant."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskOptions:
+    """The options of `Service.task`."""
+
+    name: str | None
+    attempts: int
+    timeout: float
+    backoff: float | tuple[float, float]
+    concurrency: int
+    global_concurrency: int | None
+    rate: float | None
+    max_crashes: int
+    max_interruptions: int
+    executor: TaskExecutor
+
+    def __post_init__(self) -> None:
+        if self.name is not None:
+            require_str("name", self.name)
+            if not self.name or "." in self.name:
+                raise ValueError(
+                    f"name must be a word without dots, got {self.name!r}; the service's name is "
+                    "added to it"
+                )
+        _require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "attempts", self.attempts)
+        _require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "max_crashes", self.max_crashes)
+        _require_between_one_and(
+            limits.EVENT_ATTEMPTS_MAX, "max_interruptions", self.max_interruptions
+        )
+        _require_between_one_and(limits.TASK_CONCURRENCY_MAX, "concurrency", self.concurrency)
+        if self.global_concurrency is not None:
+            _require_between_one_and(1 << 32, "global_concurrency", self.global_concurrency)
+        require_seconds("timeout", self.timeout)
+        self._check_rate()
+        self._check_backoff()
+        if self.executor not in ("process", "thread"):
+            raise ValueError(f'executor must be "process" or "thread", got {self.executor!r}')
+
+    def _check_rate(self) -> None:
+        if self.rate is None:
+            return
+        if not isinstance(self.rate, Real):
+            raise TypeError(f"rate must be a number of tasks per second, got {self.rate!r}")
+        if not limits.TASK_RATE_MIN <= self.rate <= limits.TASK_RATE_MAX:
+            raise ValueError(
+                f"rate must be between {limits.TASK_RATE_MIN:g} and {limits.TASK_RATE_MAX:g} tasks "
+                f"per second, got {self.rate}"
+            )
+
+    def _check_backoff(self) -> None:
+        delays = self.backoff if isinstance(self.backoff, tuple) else (self.backoff, self.backoff)
+        if len(delays) != 2 or not all(isinstance(each, Real) for each in delays):
+            raise TypeError(
+                f"backoff must be a number of seconds or a pair of them, got {self.backoff!r}"
+            )
+        if not 0 <= delays[0] <= delays[1] <= RETRY_DELAY_MAX:
+            raise ValueError(
+                "backoff must be between 0 and a year, with the first delay before the longest, "
+                f"got {self.backoff!r}"
+            )
+
+    @property
+    def retry_backoff(self) -> Backoff:
+        if isinstance(self.backoff, tuple):
+            return Backoff(*self.backoff, BACKOFF_JITTER)
+        return Backoff(self.backoff, self.backoff, BACKOFF_JITTER)
+
+
+def _require_between_one_and(maximum: int, option: str, value: int) -> None:
+    require_count(option, value)
+    if not 1 <= value <= maximum:
+        raise ValueError(f"{option} must be between 1 and {maximum}, got {value}")
+
+
+class TaskEndpoint(Endpoint):
+    """The endpoint for a background task, which calls can't reach.
+
+    It tells the running attempt when the function has returned, in the function's own thread.
+    Neither a timeout nor a bad return value can then cause the function to be run again.
+
+    Raises:
+        TypeError, ValueError: If the function isn't a valid task.
+    """
+
+    is_subscriber = True
+    is_task = True
+
+    def __init__(self, service: str, function: Callable[..., Any], options: TaskOptions) -> None:
+        super().__init__(
+            service, function, function=options.name or "", internal=True, timeout=options.timeout
+        )
+        check_task_name(self.name)
+        if self.yields or self.stream_index is not None:
+            raise TypeError(f"{self.name}: a task cannot take or return a stream")
+        self.options = options
+        self.is_async = is_async(function)
+        self.invoke = _noting_return(self.invoke, is_async=self.is_async)
+
+    def result(self, value: Any, *, is_json: bool = False) -> bytes:
+        running = running_attempt.get()
+        assert running is not None
+        try:
+            data = super().result(value)
+            if len(data) > limits.TASK_ENCODED_MAX:
+                raise LimitError(
+                    f"the result ({len(data)} bytes) exceeds the limit of {limits.TASK_VALUE_MAX} "
+                    "bytes; store the data and return its key instead"
+                )
+        except Exception as error:
+            running.note_result(b"", error)
+        else:
+            running.note_result(data)
+        return b""
+
+
+def _noting_return(invoke: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
+    def note(value: object) -> object:
+        running = running_attempt.get()
+        assert running is not None
+        running.note_return(value)
+        return value
+
+    def invoke_blocking(*arguments: Any) -> object:
+        return note(invoke(*arguments))
+
+    async def invoke_async(*arguments: Any) -> object:
+        return note(await invoke(*arguments))
+
+    return wraps(invoke)(invoke_async if is_async else invoke_blocking)
+
+
+class BoundTask(NamedTuple):
+    """A task function on one node."""
+
+    endpoint: TaskEndpoint
+    handler: Handler
+    """Runs the function in this process, inside its middleware and its span."""
+    uses_process: bool
+
+    def spec(self) -> FunctionSpec:
+        options = self.endpoint.options
+        return FunctionSpec(
+            name=self.endpoint.name,
+            concurrency=options.concurrency,
+            uses_process=self.uses_process,
+            attempts=options.attempts,
+            max_crashes=options.max_crashes,
+            max_interruptions=options.max_interruptions,
+            global_concurrency=options.global_concurrency,
+            rate=None if options.rate is None else float(options.rate),
+        )
+
+
+class ProcessTasks(NamedTuple):
+    """The parts of one service that its child processes need."""
+
+    name: str
+    version: str
+    tasks: Sequence[TaskEndpoint]
+    lifespans: Sequence[tuple[Callable[..., Any], object]]
+    """Each hook's function, and the `Resource` that has replaced it in its module."""

@@ -1,0 +1,162 @@
+"""Works out how a child process can load an application's `def` tasks, or rejects them.
+
+This is decided when the node opens, without starting a child, because trying would run the
+top-level code of a careless script a second time.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import pickle
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from inspect import unwrap
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any, Literal, NoReturn
+
+from microos._endpoints.remote import DECLARATION
+from microos._execution.current_node import lazy_substitutes
+from microos._execution.portal.proxy import Adapter, SameLoopAdapter
+from microos._execution.portal.threads import BlockingFrontEnd
+from microos.errors import SettingsError
+from microos.task._child_messages import ChildApplication, ChildService, ImportPath
+from microos.task._function import ProcessTasks
+
+MAIN_MODULES = ("__main__", "__mp_main__")
+
+
+def describe_application(
+    services: Sequence[ProcessTasks],
+    middleware: Sequence[Callable[..., Any]],
+    adapter: Adapter,
+) -> ChildApplication:
+    """Return the instructions for a child.
+
+    Raises:
+        SettingsError: If a child couldn't follow them.
+    """
+    first = next(task.name for service in services for task in service.tasks)
+    if lazy_substitutes:
+        _reject(first, "loading it opens a node; do that under `if __name__ == '__main__':`")
+    described = [_describe_service(service) for service in services]
+    modules = [path.module for each in described for path in (*each.tasks, *each.lifespans)]
+    modules += [getattr(each, "__module__", "") for each in middleware]
+    preparation: dict[str, object] = {"sys_argv": list(sys.argv)}
+    if any(module in MAIN_MODULES for module in modules):
+        preparation |= _main_module_source(first)
+    django = sys.modules.get("django.apps")
+    is_django_ready = django is not None and django.apps.apps_ready
+    return ChildApplication(
+        services=described,
+        middleware=_pickle_middleware(middleware, first),
+        front_end=_front_end_of(adapter),
+        preparation=preparation,
+        uses_django=is_django_ready and "DJANGO_SETTINGS_MODULE" in os.environ,
+    )
+
+
+def _front_end_of(adapter: Adapter) -> Literal["asyncio", "threads", "trio"]:
+    if isinstance(adapter, SameLoopAdapter):
+        return "trio"
+    return "threads" if isinstance(adapter, BlockingFrontEnd) else "asyncio"
+
+
+def resolve(path: ImportPath) -> object:
+    """Return the object at a path in a module that has been imported, or None."""
+    found: object = sys.modules.get(path.module)
+    for name in path.qualified_name.split("."):
+        found = getattr(found, name, None)
+    return found
+
+
+def _describe_service(service: ProcessTasks) -> ChildService:
+    tasks: list[ImportPath] = []
+    for task in service.tasks:
+        path = _path_of(task.handler, task.name, "it")
+        if getattr(resolve(path), DECLARATION, None) is not task:
+            _reject(task.name, _not_found("it", path))
+        tasks.append(path)
+    lifespans: list[ImportPath] = []
+    for function, resource in service.lifespans:
+        subject = f"its service's lifespan hook {function.__name__}"
+        path = _path_of(function, service.tasks[0].name, subject)
+        if resolve(path) is not resource:
+            _reject(service.tasks[0].name, _not_found(subject, path))
+        lifespans.append(path)
+    return ChildService(service.name, service.version, tasks, lifespans)
+
+
+def _path_of(function: Callable[..., Any], task: str, subject: str) -> ImportPath:
+    original = function if hasattr(function, "__qualname__") else unwrap(function)
+    path = ImportPath(original.__module__, getattr(original, "__qualname__", ""))
+    package = path.module.partition(".")[0]
+    # `importlib.util.find_spec` would accept any module that is already loaded.
+    is_findable = any(finder.find_spec(package, None) for finder in sys.meta_path)
+    if not (is_findable or path.module in MAIN_MODULES):
+        _reject(task, f"{subject} is in the module {path.module!r}, which isn't on Python's path")
+    return path
+
+
+def _not_found(subject: str, path: ImportPath) -> str:
+    if "<locals>" in path.qualified_name:
+        return f"{subject} is defined inside another function; move it to the top of a module"
+    return (
+        f"{subject} isn't available as {path.module}.{path.qualified_name}; keep that name for it"
+    )
+
+
+def _pickle_middleware(middleware: Sequence[Callable[..., Any]], task: str) -> bytes:
+    try:
+        return pickle.dumps(list(middleware))
+    except Exception as error:  # Objects can raise anything while they are pickled.
+        _reject(
+            task, f"its middleware can't be pickled ({error}); define it at the top of a module"
+        )
+
+
+def _main_module_source(task: str) -> dict[str, object]:
+    """Return the part of `ChildApplication.preparation` that imports the main module."""
+    main = sys.modules["__main__"]
+    name = getattr(main.__spec__, "name", None)
+    path = getattr(main, "__file__", None)
+    if path is None or not Path(path).is_file() or (name or "").endswith("__main__"):
+        _reject(task, "it is defined in an interactive session or in a package's `__main__`")
+    if not _is_guarded(main, Path(path)):
+        _reject(
+            task,
+            f"importing {Path(path).name} would run the whole script again; open the node under "
+            "`if __name__ == '__main__':`",
+        )
+    if name is not None:
+        return {"init_main_from_name": name}
+    return {"init_main_from_path": str(Path(path).absolute())}
+
+
+def _is_guarded(main: ModuleType, path: Path) -> bool:
+    """Return whether the statement that the script is executing depends on `__name__`."""
+    frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)
+    line = None
+    while frame is not None:
+        if frame.f_globals is vars(main) and frame.f_code.co_name == "<module>":
+            line = frame.f_lineno
+        frame = frame.f_back
+    if line is None:
+        return True  # Its top-level code has finished.
+    return any(
+        isinstance(statement, ast.If)
+        and statement.lineno <= line <= (statement.end_lineno or 0)
+        and "__name__" in ast.unparse(statement.test)
+        for statement in ast.walk(ast.parse(path.read_bytes()))
+    )
+
+
+def _reject(task: str, problem: str) -> NoReturn:
+    raise SettingsError(
+        [
+            f"{task}: a `def` task runs in a child process, which can't import this one, because "
+            f'{problem}, or declare the task with executor="thread"'
+        ]
+    )

@@ -1,0 +1,436 @@
+"""The child processes in which a worker runs its `def` tasks, one attempt at a time each.
+
+    started on demand ─▶ busy ◀─▶ idle ─▶ retired: too old, too large, or idle for too long
+                           └─▶ killed: at the timeout, or when the attempt is stopped
+
+The state machine limits how many attempts run at once (`_worker_table.py`), so the pool has no
+size of its own. A child is a new interpreter (`microos/_task_process.py`), because forking a
+process with threads is unsafe.
+
+Each child leads a process group, which is killed as a whole, so that nothing that a task started
+outlives it. The group also dies with the parent (`platform.die_with_parent`).
+
+The pools of the standard library, loky and pebble don't fit: they either can't kill a single task,
+or have no channel through which a running task reports its logs and its progress.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from hashlib import sha256
+from multiprocessing.spawn import get_executable
+
+import trio
+
+from microos._base import platform
+from microos._base.codec import encode
+from microos._base.forks import close_in_children
+from microos._base.types import NodeId, PortRange
+from microos._cluster.kernel import Kernel
+from microos._telemetry.log_record import log_event
+from microos.errors import MicroosError
+from microos.log._forwarding import emit_forwarded, log_levels, unpack_exception
+from microos.settings import Settings
+from microos.settings._settings import port_ranges
+from microos.task._assignments import Assignment
+from microos.task._attempt import AttemptEnd, AttemptListener, timed_out
+from microos.task._child_messages import (
+    LENGTH,
+    ChildApplication,
+    ChildFailed,
+    ChildFinished,
+    ChildLog,
+    ChildProgress,
+    ChildReady,
+    ChildReturned,
+    ChildSetup,
+    frame,
+)
+from microos.task._commands import AttemptOutcome
+from microos.task._function import BoundTask
+
+BOOTSTRAP = "import sys; sys.path[:] = sys.argv[3:]; import microos._task_process as t; t.main()"
+"""The child's program. Its arguments are two file descriptors and the parent's `sys.path`."""
+
+START_TIMEOUT = 300.0
+"""Seconds for a child to import the application and run its lifespan hooks."""
+
+START_RETRY_DELAY = 5.0
+"""Seconds before a task is tried again whose child failed to start."""
+
+ENCODING_TIMEOUT = 60.0
+"""Seconds beyond its timeout that a function that has returned gets for delivering its result."""
+
+IDLE_TIMEOUT = 300.0
+"""Seconds after which an idle child exits."""
+
+EXIT_TIMEOUT = 10.0
+"""Seconds for a retired child to finish its lifespan hooks and to leave the cluster."""
+
+SEEDS_MAX = 5
+
+
+class ProcessPool:
+    """Starts, reuses and retires one node's child processes."""
+
+    def __init__(self, kernel: Kernel, application: ChildApplication) -> None:
+        self.kernel = kernel
+        self.host = sha256(platform.network_id().encode()).hexdigest()[:16]
+        self.cpus = platform.available_cpus()
+        self._clock = kernel.runtime.clock
+        self._application = application
+        self._children: dict[_Child, None] = {}
+        self._idle: list[_Child] = []
+        kernel.tasks.on_start(self._retire_unused)
+        kernel.shutdown.leases.stopping.on_reached(self._retire_idle)
+        kernel.shutdown.on_drained(self._wait_exited)
+
+    def attempt(
+        self, function: BoundTask, assignment: Assignment, listener: AttemptListener
+    ) -> _ProcessAttempt:
+        return _ProcessAttempt(self, function, assignment, listener)
+
+    def acquire(self) -> _Child:
+        """Return an idle child, or else one that is starting."""
+        if self._idle:
+            return self._idle.pop()  # Reusing the latest one lets the others time out.
+        child = _Child()
+        self._children[child] = None
+        # The child outlives the attempt that it is started for, and must not inherit its trace.
+        Context().run(self.kernel.tasks.spawn, partial(self._supervise, child))
+        return child
+
+    def release(self, child: _Child, memory: int) -> None:
+        """Take back a child that has finished an attempt."""
+        settings = self.kernel.settings.task
+        child.attempts += 1
+        reason = ""
+        if child.attempts >= settings.max_tasks_per_child:
+            reason = "task.max_tasks_per_child"
+        elif memory > settings.max_memory_per_child:
+            reason = "task.max_memory_per_child"
+        if reason:
+            observe = self.kernel.runtime.observe
+            log_event(observe, "info", "task.child_recycled", reason=reason, memory=memory)
+        if reason or child.is_ending or self.kernel.shutdown.leases.stopping.is_reached:
+            child.retire()
+        else:
+            child.idle_since = self._clock.now()
+            self._idle.append(child)
+
+    async def _retire_unused(self) -> None:
+        while True:
+            since = self._idle[0].idle_since if self._idle else self._clock.now()
+            await self._clock.sleep_until(since + IDLE_TIMEOUT)
+            while self._idle and self._idle[0].idle_since + IDLE_TIMEOUT <= self._clock.now():
+                self._idle.pop(0).retire()
+
+    def _retire_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().retire()
+
+    async def _wait_exited(self, deadline: float) -> None:
+        """Keep the node in the cluster until its children have left."""
+        for child in list(self._children):
+            with self._clock.timeout_at(self._clock.now() + EXIT_TIMEOUT):
+                await child.has_exited.wait()
+
+    async def _supervise(self, child: _Child) -> None:
+        try:
+            await child.run(await self._setup())
+        except (OSError, MicroosError) as error:
+            child.failure = ChildFailed(str(error), "")
+        finally:
+            del self._children[child]
+            if child in self._idle:
+                self._idle.remove(child)
+            child.has_exited.set()
+            child.wake()
+        if child.node_id and child.status != 0 and self.kernel.local.credentials is None:
+            # It couldn't say goodbye, and the others would take it for a node that has failed.
+            self.kernel.members.forget(NodeId(child.node_id))
+
+    async def _setup(self) -> ChildSetup:
+        kernel = self.kernel
+        settings = self._client_settings()
+        credential = None
+        if kernel.admission is not None:
+            # Only members have the cluster's keys, so the child joins as an untrusted client. It
+            # opens a second node if the application uses a lazy one while it is being imported.
+            services = [service.name for service in self._application.services]
+            token = await kernel.admission.create_token(
+                services, ttl=START_TIMEOUT, uses=2, timeout=EXIT_TIMEOUT, client_only=True
+            )
+            settings = settings.replace(join_token=token, secret=None)
+        elif kernel.registered is not None:
+            credential = encode(kernel.registered.credentials)
+        user = kernel.runtime.user_credential
+        return ChildSetup(
+            application=self._application,
+            settings=settings,
+            credential=credential,
+            credential_dir=None if user is None else user.data_dir,
+            log_levels=log_levels(),
+        )
+
+    def _client_settings(self) -> Settings:
+        """Return this node's settings for a client that needs none of its ports."""
+        kernel = self.kernel
+        with_log = kernel.members.with_log()
+        seeds = [str(kernel.local.address)] if kernel.log.member_group is not None else []
+        seeds += [str(each.address) for each in kernel.members.all() if each.node_id in with_log]
+        bind, advertise = port_ranges(kernel.settings)
+        return kernel.settings.replace(
+            client=True,
+            seeds=tuple(dict.fromkeys(seeds))[:SEEDS_MAX] or kernel.settings.seeds,
+            bootstrap="join",
+            data_dir=None,
+            bind=str(PortRange(bind.host)),
+            advertise=advertise.host and str(PortRange(advertise.host)),
+            raft={"observer": False},
+        )
+
+
+class _Child:
+    """One child process, and what it has said so far."""
+
+    def __init__(self) -> None:
+        self.node_id = ""
+        """Set once the child is ready."""
+        self.attempts = 0
+        self.failure: ChildFailed | None = None
+        self.status: int | None = None
+        self.is_ending = False
+        """Whether the child has been retired or killed."""
+        self.has_exited = trio.Event()
+        """Set once the process has exited, and all of its messages have been handled."""
+        self.idle_since = 0.0
+        # The current attempt.
+        self.listener: AttemptListener | None = None
+        self.has_returned = False
+        self.finished: ChildFinished | None = None
+        self._changed = trio.lowlevel.ParkingLot()
+        self._stream: trio.SocketStream | None = None
+        self._alive = trio.CancelScope()
+
+    def wake(self) -> None:
+        self._changed.unpark_all()
+
+    async def wait_ready(self) -> None:
+        while not (self.node_id or self.has_exited.is_set()):
+            await self._changed.park()
+
+    async def wait_finished(self) -> None:
+        while self.finished is None and not self.has_exited.is_set():
+            await self._changed.park()
+
+    async def start_attempt(self, assignment: Assignment, listener: AttemptListener) -> None:
+        self.listener = listener
+        self.has_returned = False
+        self.finished = None
+        await self._send(assignment)
+
+    def retire(self) -> None:
+        """Have the child exit by itself, and kill it if it takes too long."""
+        self.is_ending = True
+        self._alive.deadline = trio.current_time() + EXIT_TIMEOUT
+        if self._stream is not None:
+            with suppress(OSError):
+                self._stream.socket.shutdown(socket.SHUT_WR)
+
+    def kill(self) -> None:
+        self.is_ending = True
+        self._alive.cancel()
+
+    def describe_exit(self) -> str:
+        status = self.status or 0
+        if status >= 0:
+            return f"its process exited with status {status}"
+        hint = ", which may mean that memory ran out" if status == -signal.SIGKILL else ""
+        return f"its process was killed by signal {-status} ({signal.strsignal(-status)}){hint}"
+
+    async def run(self, setup: ChildSetup) -> None:
+        """Start the process, and handle its messages until it has exited."""
+        channel, child_channel = socket.socketpair()
+        lifeline, child_lifeline = socket.socketpair()
+        with channel, lifeline:
+            for end in (channel, lifeline):
+                close_in_children(end, socket.socket.close)
+            with child_channel, child_lifeline:
+                process = await _start_process(child_channel.fileno(), child_lifeline.fileno())
+            self._stream = trio.SocketStream(trio.socket.from_stdlib_socket(channel))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._reap, process)
+                await self._send(setup)
+                await self._receive_all(self._stream)
+
+    async def _reap(self, process: trio.Process) -> None:
+        try:
+            with self._alive:
+                await process.wait()
+        finally:
+            self.is_ending = True
+            with suppress(ProcessLookupError, PermissionError):  # The group is empty.
+                os.killpg(process.pid, signal.SIGKILL)
+            with trio.CancelScope(shield=True):
+                self.status = await process.wait()
+            # A process that has left the group may still hold the other end. What the child has
+            # sent remains readable.
+            assert self._stream is not None
+            with suppress(OSError):
+                self._stream.socket.shutdown(socket.SHUT_RDWR)
+
+    async def _send(self, message: object) -> None:
+        assert self._stream is not None
+        # If the child is gone, `_reap` finds out why.
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            await self._stream.send_all(frame(message))
+
+    async def _receive_all(self, stream: trio.SocketStream) -> None:
+        buffer = bytearray()
+        with suppress(trio.BrokenResourceError):
+            async for chunk in stream:
+                buffer += chunk
+                while (data := _take_frame(buffer)) is not None:
+                    await self._handle(pickle.loads(data))
+
+    async def _handle(self, message: object) -> None:
+        match message:
+            case ChildReady(node_id):
+                self.node_id = node_id
+            case ChildFailed():
+                self.failure = message
+            case ChildLog(record):
+                # The application's handlers may block. Waiting for them slows down only the child.
+                await trio.to_thread.run_sync(emit_forwarded, record, abandon_on_cancel=True)
+            case ChildProgress(fraction, text) if self.listener is not None:
+                self.listener.on_progress(fraction, text)
+            case ChildReturned():
+                self.has_returned = True
+            case ChildFinished():
+                self.finished = message
+        self.wake()
+
+
+async def _start_process(channel: int, lifeline: int) -> trio.Process:
+    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    return await trio.lowlevel.open_process(
+        [
+            get_executable(),
+            *flags,
+            "-c",
+            BOOTSTRAP,
+            str(channel),
+            str(lifeline),
+            *map(str, sys.path),
+        ],
+        stdin=subprocess.DEVNULL,
+        pass_fds=(channel, lifeline),
+        start_new_session=True,
+    )
+
+
+def _take_frame(buffer: bytearray) -> bytes | None:
+    if len(buffer) < LENGTH.size:
+        return None
+    end = LENGTH.size + LENGTH.unpack_from(buffer)[0]
+    if len(buffer) < end:
+        return None
+    data = bytes(buffer[LENGTH.size : end])
+    del buffer[:end]
+    return data
+
+
+class _ProcessAttempt:
+    """An `Attempt` in a child process."""
+
+    def __init__(
+        self,
+        pool: ProcessPool,
+        function: BoundTask,
+        assignment: Assignment,
+        listener: AttemptListener,
+    ) -> None:
+        self._pool = pool
+        self._clock = pool.kernel.runtime.clock
+        self._function = function
+        self._assignment = assignment
+        self._listener = listener
+        self._scope = trio.CancelScope()
+        self._stop_reason = ""
+
+    def stop(self, reason: str) -> None:
+        self._stop_reason = reason
+        self._scope.cancel()
+
+    async def run(self) -> AttemptEnd:
+        if self._stop_reason:
+            return AttemptEnd(AttemptOutcome("unstarted"))
+        child = self._pool.acquire()
+        has_started = False
+        with self._scope:
+            with self._clock.timeout_at(self._clock.now() + START_TIMEOUT):
+                await child.wait_ready()
+            if child.node_id and not child.is_ending:
+                has_started = True
+                await self._run_within_timeout(child)
+        if not has_started:
+            child.kill()
+            return self._failure_to_start(child)
+        was_killed = child.finished is None and not child.has_exited.is_set()
+        if was_killed:
+            child.kill()
+            # Its result may be on the way, and its slot isn't free before it has exited.
+            await child.has_exited.wait()
+        return await self._conclude(child, was_killed=was_killed)
+
+    async def _run_within_timeout(self, child: _Child) -> None:
+        clock = self._clock
+        with clock.timeout_at(clock.now() + self._function.endpoint.options.timeout):
+            await child.start_attempt(self._assignment, self._listener)
+            await child.wait_finished()
+        if child.has_returned:
+            with clock.timeout_at(clock.now() + ENCODING_TIMEOUT):
+                await child.wait_finished()
+
+    async def _conclude(self, child: _Child, *, was_killed: bool) -> AttemptEnd:
+        if (finished := child.finished) is not None:
+            self._pool.release(child, finished.memory)
+            exception = None
+            if finished.exception:  # Unpickling runs the application's code.
+                exception = await trio.to_thread.run_sync(unpack_exception, finished.exception)
+            return AttemptEnd(finished.outcome, exception, finished.retry_delay)
+        if child.has_returned:
+            problem = f"the function returned, but {child.describe_exit()}"
+            return AttemptEnd(AttemptOutcome("succeeded", problem))
+        if not was_killed:
+            return AttemptEnd(AttemptOutcome("crashed", child.describe_exit()))
+        if self._stop_reason:
+            return AttemptEnd(AttemptOutcome("interrupted", self._stop_reason))
+        return timed_out(self._function, "killed")
+
+    def _failure_to_start(self, child: _Child) -> AttemptEnd:
+        """Hand the task back at no cost, because the fault is the worker's."""
+        if self._stop_reason or child.node_id:  # The latter was killed while it was idle.
+            return AttemptEnd(AttemptOutcome("unstarted"))
+        if child.failure is not None:
+            cause = child.failure.error
+        elif child.has_exited.is_set():
+            cause = child.describe_exit()
+        else:
+            cause = f"it wasn't ready after {START_TIMEOUT:g} s"
+        outcome = AttemptOutcome(
+            "unstarted",
+            f"{self._pool.kernel.name} cannot start a child process: {cause}"[:1000],
+            traceback=child.failure.traceback if child.failure else "",
+            retry_at=self._clock.wall() + START_RETRY_DELAY,
+        )
+        return AttemptEnd(outcome)

@@ -1,0 +1,218 @@
+"""Waits for tasks to finish, with a few long polls however many callers there are.
+
+    result() ─▶ unpolled ─▶ a poll for up to 256 tasks ─▶ a member responds once one has finished
+                    ▲                                            │
+                    └────────────── all the others ──────────────┘
+
+One poll per caller would use up the link's capacity, and one poll for all of them would cost the
+member a lookup of every task whenever any finishes.
+
+This module only reports outcomes. Whenever anything else happens, such as a denial or an unknown
+ID, it wakes the callers without one, and each of them finds out with a lookup of its own.
+"""
+
+from contextvars import Context
+from functools import partial
+from itertools import islice
+from math import inf
+from typing import Annotated
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._cluster.consensus.ask_member.queries import MemberQuery
+from microos._security.access import Actor, actor, on_behalf_of
+from microos.errors import MicroosError
+from microos.task._record import FINISHED, TaskId, TaskName, TaskRecord, task_key
+from microos.task._store import POLL_WAIT, TaskStore
+
+TASKS_PER_POLL = 256
+
+POLLS_MAX = 32
+"""The number of polls above which new tasks join an existing poll, unless all of them are full."""
+
+RESPONSE_BYTES = 4 * limits.MIB
+"""The size of the results after which a response leaves further ones to the next poll."""
+
+_Wanted = tuple[TaskName, TaskId]
+
+
+class TaskOutcome(msgspec.Struct, frozen=True, array_like=True):
+    """What `TaskHandle.result` needs of a finished task's record."""
+
+    state: str
+    attempts: int
+    reason: str
+    error: str
+    data: bytes
+
+
+def outcome_of(task: TaskRecord) -> TaskOutcome:
+    return TaskOutcome(task.state, task.attempts, task.reason, task.error, task.data)
+
+
+class AwaitTasks(msgspec.Struct, frozen=True, array_like=True):
+    tasks: Annotated[list[_Wanted], msgspec.Meta(max_length=TASKS_PER_POLL)]
+
+
+_Outcomes = list[tuple[int, TaskOutcome | None]]
+"""Each with its position in the request, or None if no such task exists under that name."""
+
+
+class _ResultWaiter:
+    """The callers that wait for one task."""
+
+    def __init__(self) -> None:
+        self.callers = 0
+        self.is_woken = trio.Event()
+        self.outcome: TaskOutcome | None = None
+
+
+class _PollGroup:
+    """The tasks that this node awaits with one token, because a request can carry only one."""
+
+    def __init__(self, sender: Actor | None) -> None:
+        self.sender = sender
+        self.waiters: dict[_Wanted, _ResultWaiter] = {}
+        self.unpolled: dict[_Wanted, None] = {}
+        self.polls: dict[trio.CancelScope, list[_Wanted]] = {}
+        """The polls in flight, oldest first."""
+        self.is_starting = False
+
+
+class TaskResults:
+    """Lets this node's callers wait for outcomes, and serves other nodes' polls."""
+
+    def __init__(self, store: TaskStore) -> None:
+        self._store = store
+        self._kernel = store.kernel
+        self._groups: dict[str, _PollGroup] = {}
+        self._polls = MemberQuery(
+            store.kernel,
+            "microos.task.result",
+            Decoder[AwaitTasks](AwaitTasks),
+            Decoder[_Outcomes](_Outcomes),
+            self._respond,
+            wait=POLL_WAIT,
+            authorize=self._authorize,
+        )
+
+    async def wait(self, name: str, id: str) -> TaskOutcome | None:
+        """Return a task's outcome once it has finished, or None if the caller must look it up."""
+        # A trusted node authorizes its callers itself, so its requests carry no token.
+        is_untrusted = self._kernel.local.is_untrusted
+        token = self._kernel.access.request_token() if is_untrusted else ""
+        group = self._groups.get(token)
+        if group is None:
+            group = _PollGroup(actor.get() if is_untrusted else None)
+            self._groups[token] = group
+        wanted = (name, id)
+        waiter = group.waiters.get(wanted)
+        is_shared = waiter is not None
+        if waiter is None:
+            waiter = _ResultWaiter()
+            group.waiters[wanted] = waiter
+            self._poll_soon(group, [wanted])
+        waiter.callers += 1
+        try:
+            await waiter.is_woken.wait()
+        finally:
+            waiter.callers -= 1
+            if not waiter.callers and group.waiters.get(wanted) is waiter:
+                del group.waiters[wanted]
+            if not group.waiters and self._groups.get(token) is group:
+                del self._groups[token]
+                for scope in group.polls:
+                    scope.cancel()
+        outcome = waiter.outcome
+        # A shared poll may be older than this caller's own `retry`, which only a success rules out.
+        if is_shared and outcome is not None and outcome.state != "succeeded":
+            return None
+        return outcome
+
+    def _poll_soon(self, group: _PollGroup, tasks: list[_Wanted]) -> None:
+        """Poll for tasks together with any others that are requested before the poll starts."""
+        group.unpolled.update(dict.fromkeys(tasks))
+        if group.is_starting or not group.unpolled:
+            return
+        group.is_starting = True
+        # A poll serves many callers, so it must not inherit the first one's trace.
+        if not Context().run(self._kernel.tasks.spawn, partial(self._poll, group)):
+            _wake_all(group, list(group.waiters))
+
+    async def _poll(self, group: _PollGroup) -> None:
+        group.is_starting = False
+        tasks = self._take_unpolled(group)
+        self._poll_soon(group, [])
+        if not tasks:
+            return
+        outcomes: dict[int, TaskOutcome | None] = {}
+        waiters = [group.waiters[wanted] for wanted in tasks]
+        with trio.CancelScope() as scope, on_behalf_of(group.sender):
+            group.polls[scope] = tasks
+            try:
+                outcomes = dict(await self._polls.query(AwaitTasks(tasks), inf))
+            except MicroosError:
+                _wake_all(group, tasks)
+            finally:
+                is_taken_over = group.polls.pop(scope, None) is None
+        for position, wanted in enumerate(tasks):
+            # If the task's callers have left, any new ones have a poll of their own.
+            if group.waiters.get(wanted) is not waiters[position]:
+                continue
+            if position in outcomes:
+                _wake(group, wanted, outcomes[position])
+            elif not is_taken_over:
+                self._poll_soon(group, [wanted])
+
+    def _take_unpolled(self, group: _PollGroup) -> list[_Wanted]:
+        tasks = list(islice(group.unpolled, TASKS_PER_POLL))
+        for wanted in tasks:
+            del group.unpolled[wanted]
+        if len(group.polls) >= POLLS_MAX:
+            room = TASKS_PER_POLL - len(tasks)
+            oldest = next((each for each in group.polls if len(group.polls[each]) <= room), None)
+            if oldest is not None:
+                oldest.cancel()
+                tasks += group.polls.pop(oldest)
+        return [each for each in dict.fromkeys(tasks) if each in group.waiters]
+
+    # Request handlers, which run on nodes with a Raft log replica.
+
+    def _authorize(self, request: AwaitTasks) -> None:
+        for name in dict.fromkeys(name for name, _ in request.tasks):
+            self._kernel.access.require("task.read", name)
+
+    async def _respond(self, request: AwaitTasks) -> _Outcomes:
+        outcomes = self._collect(request)
+        if outcomes:
+            return outcomes
+        keys = [task_key(name, id) for name, id in request.tasks]
+        await self._store.wait_for_change(keys, POLL_WAIT)
+        return self._collect(request)
+
+    def _collect(self, request: AwaitTasks) -> _Outcomes:
+        outcomes: _Outcomes = []
+        size = 0
+        for position, (name, id) in enumerate(request.tasks):
+            task = self._store.machine.tasks.recall(task_key(name, id))
+            # Only the name in the request has been authorized.
+            if task is None or task.name != name:
+                outcomes.append((position, None))
+            elif task.state in FINISHED and size < RESPONSE_BYTES:
+                outcomes.append((position, outcome_of(task)))
+                size += len(task.data)
+        return outcomes
+
+
+def _wake(group: _PollGroup, wanted: _Wanted, outcome: TaskOutcome | None) -> None:
+    if (waiter := group.waiters.pop(wanted, None)) is not None:
+        waiter.outcome = outcome
+        waiter.is_woken.set()
+
+
+def _wake_all(group: _PollGroup, tasks: list[_Wanted]) -> None:
+    for wanted in tasks:
+        _wake(group, wanted, None)

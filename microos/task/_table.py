@@ -1,0 +1,338 @@
+"""Stores the records of tasks and delayed events, with their indexes and their quota.
+
+    waiting or running    never removed, and limited by `has_room`
+    finished              whole until `result_ttl`, or until its space is needed
+    remembered            only its ID and outcome (`_finished_ids.py`), outside of the quota
+
+Records and index entries are stored as `bytes`, which halves their size and hides them from the
+garbage collector. An index entry is a big-endian sort key followed by the task's key.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from math import inf
+from struct import Struct
+from typing import Any, TypeAlias
+
+import msgspec
+from sortedcontainers import SortedList  # type: ignore[import-untyped]
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos.task._commands import TaskLimits
+from microos.task._finished_ids import FinishedIds, FinishedIdsState
+from microos.task._record import (
+    FINISHED,
+    WAITING,
+    Number,
+    TaskRecord,
+    decode_task,
+    is_event_key,
+    service_of,
+)
+
+RECORD_OVERHEAD = 250
+"""The bytes of memory that a task needs in addition to its key and its encoded record."""
+
+DEPENDENCY_OVERHEAD = 400
+"""The bytes of memory that one edge in `Dependencies` needs."""
+
+SHARE_OF_FREE_SPACE = 7
+"""A function's backlog may take this many times the space that it leaves free.
+
+One function alone can therefore use 7/8 of the quota, and there is always room for the next.
+
+Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches"
+(IEEE/ACM Transactions on Networking, 1998).
+"""
+
+REMOVALS_MAX = 4096
+"""The number of finished tasks that one command may remove, so that it can't block the loop."""
+
+DETAILS_DROPPED = "only its outcome was kept, to stay within `task.quota`"
+
+Index: TypeAlias = Any
+"""A `SortedList` of entries."""
+
+_sort_key = Struct(">BQQ")
+"""A rank, a time in microseconds and a serial number."""
+
+
+class TaskTableState(msgspec.Struct, array_like=True):
+    limits: TaskLimits = TaskLimits()
+    records: dict[str, bytes] = {}
+    """By key, in the order of their serial numbers."""
+    own_ids: FinishedIdsState = msgspec.field(default_factory=FinishedIdsState)
+    generated_ids: FinishedIdsState = msgspec.field(default_factory=FinishedIdsState)
+    """Kept apart, so that a flood of anonymous tasks can't weaken anyone's deduplication."""
+    evicted: Number = 0
+    """The number of finished tasks that have been reduced to their outcome."""
+    forgotten: Number = 0
+    """The number of the application's own IDs that were forgotten before `result_ttl`."""
+    forgotten_at: float = 0.0
+    forgotten_age: float = 0.0
+    """When that last happened, on the machine's uptime, and how old the ID was, in seconds."""
+
+
+class TaskTable:
+    """The tasks by key. All changes go through `put` and `remove`, which maintain the indexes."""
+
+    def __init__(self, state: TaskTableState) -> None:
+        self.state = state
+        self._own_ids = FinishedIds(state.own_ids)
+        self._generated_ids = FinishedIds(state.generated_ids)
+        self.size = 0
+        """The number of bytes that all records take."""
+        self.backlog_size = 0
+        """The part of `size` that belongs to unfinished tasks, and so can't be freed."""
+        self.backlogs: Counter[str] = Counter()
+        """That size by function or topic."""
+        self.counts: Counter[tuple[str, str]] = Counter()
+        """The number of tasks by function and state, plus the states `held` and `overdue`."""
+        self.queues: dict[tuple[str, bool], Index] = {}
+        """The queued tasks by function and by whether they are isolated, next to run first."""
+        self.delayed_tasks: Index = SortedList()
+        self.delayed_events: Index = SortedList()
+        self.expiring: Index = SortedList()
+        # The finished tasks, oldest first. The indexes are in the order of eviction.
+        self._completed: Index = SortedList()
+        self._failed: Index = SortedList()
+        self._held: Index = SortedList()
+        for key, data in state.records.items():
+            self._index(key, decode_task(data), data)
+
+    def __len__(self) -> int:
+        return len(self.state.records)
+
+    # Reads.
+
+    def get(self, key: str) -> TaskRecord | None:
+        data = self.state.records.get(key)
+        return None if data is None else decode_task(data)
+
+    def __getitem__(self, key: str) -> TaskRecord:
+        return decode_task(self.state.records[key])
+
+    def recall(self, key: str) -> TaskRecord | None:
+        """Like `get`, but also make up a record for a task of which only the outcome is left."""
+        if (task := self.get(key)) is not None:
+            return task
+        found = self._own_ids.find(key) or self._generated_ids.find(key)
+        if found is None:
+            return None
+        name, has_succeeded = found
+        task = TaskRecord(name, error=DETAILS_DROPPED, reason="dropped")
+        task.state = "succeeded" if has_succeeded else "failed"
+        return task
+
+    def keys_with_id(self, id: str) -> list[str]:
+        """Return the key of each service's task with this ID. Cost: O(functions)."""
+        names = [name for name, _ in self.counts]
+        names += self._own_ids.numbers
+        names += self._generated_ids.numbers
+        keys = sorted({f"{service_of(name)}\0{id}" for name in names if name})
+        return [key for key in keys if self.recall(key) is not None]
+
+    def queued_since(self, name: str) -> float:
+        """Return the Unix time at which a function's oldest queued task became runnable."""
+        oldest = inf
+        for is_isolated in (False, True):
+            queue = self.queues.get((name, is_isolated), ())
+            position = 0
+            while position < len(queue):  # Visit the head of each priority.
+                entry = queue[position]
+                oldest = min(oldest, time_of(entry))
+                position = queue.bisect_left(bytes([entry[0] + 1]))
+        return oldest
+
+    # Writes.
+
+    def put(self, key: str, task: TaskRecord) -> None:
+        records = self.state.records
+        if (data := records.get(key)) is not None:
+            before = decode_task(data)
+            self._unindex(key, before, data)
+            if before.serial != task.serial:
+                del records[key]  # This moves it to the end.
+        # The copy is half the size, because the encoder over-allocates its buffer.
+        data = bytes(memoryview(encode(task)))
+        records[key] = data
+        self._index(key, task, data)
+
+    def remove(self, key: str) -> None:
+        """Forget a task entirely, so that its ID is free."""
+        if (data := self.state.records.pop(key, None)) is not None:
+            self._unindex(key, decode_task(data), data)
+        else:
+            self._own_ids.erase(key)
+            self._generated_ids.erase(key)
+
+    def remember(self, key: str, task: TaskRecord, now: float) -> None:
+        """Replace a finished task's record with its outcome."""
+        self.remove(key)
+        if task.state == "cancelled":
+            return  # Its ID is free anyway.
+        ids = self._own_ids if task.has_own_id else self._generated_ids
+        name = "" if is_event_key(key) else task.name
+        finished_at = now if task.retained_since is None else task.retained_since
+        is_added = ids.add(key, name, task.state == "succeeded", finished_at)
+        if not is_added and task.has_own_id:
+            self._count_forgotten(now, finished_at)
+
+    # The quota.
+
+    def has_room(self, key: str, task: TaskRecord) -> bool:
+        """Return whether an unfinished task may be stored, in place of the key's current one."""
+        growth = _cost(key, task, encode(task))
+        if (data := self.state.records.get(key)) is not None:
+            before = decode_task(data)
+            if before.state not in FINISHED:
+                growth -= _cost(key, before, data)
+        free = self.state.limits.quota - self.backlog_size - growth
+        return growth <= 0 or self.backlogs[task.name] + growth <= SHARE_OF_FREE_SPACE * free
+
+    def largest_backlog(self) -> str:
+        return max(sorted(self.backlogs), key=self.backlogs.__getitem__, default="")
+
+    @property
+    def must_evict(self) -> bool:
+        """Whether `evict` has more to do."""
+        is_over_quota = self.size > max(self.state.limits.quota, self.backlog_size)
+        remembered = max(len(self._own_ids), len(self._generated_ids))
+        return is_over_quota or remembered > self.state.limits.remembered_ids
+
+    def evict(self, now: float) -> None:
+        """Reduce finished tasks to their outcomes until the quota is met."""
+        for _ in range(REMOVALS_MAX):
+            index = self._completed or self._failed or self._held
+            if self.size <= self.state.limits.quota or not index:
+                break
+            key = key_of(index[0])
+            self.remember(key, self[key], now)
+            self.state.evicted += 1
+        for ids in (self._own_ids, self._generated_ids):
+            excess = len(ids) - self.state.limits.remembered_ids
+            for _ in range(min(excess, 2 * REMOVALS_MAX)):
+                if ids is self._own_ids:
+                    self._count_forgotten(now, ids.oldest_time)
+                ids.remove_oldest()
+
+    def _count_forgotten(self, now: float, finished_at: float) -> None:
+        age = max(0.0, now - finished_at)
+        if age < self.state.limits.result_ttl:
+            self.state.forgotten += 1
+            self.state.forgotten_at = now
+            self.state.forgotten_age = age
+
+    @property
+    def next_removal(self) -> float:
+        """When `result_ttl` next ends for a task, on the machine's uptime."""
+        oldest = min(
+            first_time(self._completed),
+            first_time(self._failed),
+            self._own_ids.oldest_time,
+            self._generated_ids.oldest_time,
+        )
+        return oldest + self.state.limits.result_ttl
+
+    def remove_outdated(self, now: float) -> None:
+        """Forget the tasks that finished more than `result_ttl` ago."""
+        cutoff = now - self.state.limits.result_ttl
+        for index in (self._completed, self._failed):
+            for key in keys_until(index, cutoff, REMOVALS_MAX):
+                self.remove(key)
+        for ids in (self._own_ids, self._generated_ids):
+            for _ in range(REMOVALS_MAX):
+                if ids.oldest_time > cutoff:
+                    break
+                ids.remove_oldest()
+
+    # Indexes.
+
+    def _index(self, key: str, task: TaskRecord, data: bytes) -> None:
+        self._account(key, task, _cost(key, task, data), 1)
+        if task.state == "queued" and (task.name, task.is_isolated) not in self.queues:
+            self.queues[task.name, task.is_isolated] = SortedList()
+        for index, entry in self._entries(key, task):
+            index.add(entry)
+
+    def _unindex(self, key: str, task: TaskRecord, data: bytes) -> None:
+        self._account(key, task, -_cost(key, task, data), -1)
+        for index, entry in self._entries(key, task):
+            index.remove(entry)
+        if task.state == "queued" and not self.queues[task.name, task.is_isolated]:
+            del self.queues[task.name, task.is_isolated]
+
+    def _account(self, key: str, task: TaskRecord, size: int, count: int) -> None:
+        self.size += size
+        if task.state not in FINISHED:
+            self.backlog_size += size
+            add_to(self.backlogs, task.name, size)
+        if not is_event_key(key):
+            add_to(self.counts, (task.name, task.state), count)
+        if task.is_held:
+            add_to(self.counts, (task.name, "held"), count)
+        if task.is_overdue:
+            add_to(self.counts, (task.name, "overdue"), count)
+
+    def _entries(self, key: str, task: TaskRecord) -> Iterator[tuple[Index, bytes]]:
+        """Yield the indexes in which a task belongs, each with the task's entry."""
+        if task.state == "queued":
+            rank = limits.TASK_PRIORITY_MAX - task.priority
+            queue = self.queues[task.name, task.is_isolated]
+            yield queue, _entry(key, task, task.runnable_since, rank)
+        elif task.state in ("scheduled", "retrying"):
+            index = self.delayed_events if is_event_key(key) else self.delayed_tasks
+            yield index, _entry(key, task, task.due or 0.0)
+        elif task.state in FINISHED:
+            index = self._failed if task.state == "failed" else self._completed
+            yield self._held if task.is_held else index, _entry(key, task, task.retained_since or 0)
+        if task.expires is not None and task.state in WAITING:
+            yield self.expiring, _entry(key, task, task.expires)
+
+    def check(self) -> None:
+        rebuilt = TaskTable(self.state)
+        for name, value in vars(self).items():
+            if isinstance(value, FinishedIds):
+                assert vars(value) == vars(getattr(rebuilt, name))
+            else:
+                assert value == getattr(rebuilt, name), name
+
+
+def add_to(counter: Counter[Any], key: object, amount: int) -> None:
+    """Change a count, and drop it at zero so that the counter doesn't grow forever."""
+    counter[key] += amount
+    if not counter[key]:
+        del counter[key]
+
+
+def _cost(key: str, task: TaskRecord, data: bytes) -> int:
+    return RECORD_OVERHEAD + 2 * len(key) + len(data) + DEPENDENCY_OVERHEAD * len(task.after)
+
+
+def _entry(key: str, task: TaskRecord, time: float, rank: int = 0) -> bytes:
+    return _sort_key.pack(rank, int(time * 1e6), task.serial) + key.encode()
+
+
+def key_of(entry: bytes) -> str:
+    return entry[_sort_key.size :].decode()
+
+
+def time_of(entry: bytes) -> float:
+    return float(_sort_key.unpack_from(entry)[1] / 1e6)
+
+
+def first_time(index: Index) -> float:
+    return time_of(index[0]) if index else inf
+
+
+def keys_until(index: Index, time: float, limit: int) -> list[str]:
+    """Return the first keys of an index, up to and including a time."""
+    keys: list[str] = []
+    for entry in index.islice(stop=limit):
+        if time_of(entry) > time:
+            break
+        keys.append(key_of(entry))
+    return keys

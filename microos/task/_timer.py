@@ -1,0 +1,196 @@
+"""The leader's timer, which tells the task state machine what it can't know by itself.
+
+The machine has neither a clock nor a failure detector. The leader sends it `AdvanceTasks` when a
+task becomes due or expires, when a rate limit allows the next start, when a result has been kept
+long enough, and when gossip changes its mind about a worker. An idle queue causes no commands.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from microos._base import limits
+from microos._base.backoff import Backoff
+from microos._telemetry.log_record import log_event
+from microos._telemetry.span_recorder import INTERNAL
+from microos.errors import MicroosError
+from microos.gossip.members import MemberState
+from microos.raft.diagnostics import BecameLeader
+from microos.task._commands import AdvanceTasks, TaskLimits
+from microos.task._machine import TaskMachine
+from microos.task._store import TaskStore, no_worker_message
+
+TIMEOUT = 5.0
+"""Seconds to wait for a command to be committed."""
+
+RETRY_BACKOFF = Backoff(0.1, 5.0)
+
+SLEEP_MIN = 0.001
+"""The shortest sleep in seconds. One below the clock's resolution would never advance it."""
+
+SLEEP_MAX = 60.0
+"""The longest sleep in seconds, because the timer misses clock steps and a laptop's sleep."""
+
+REMOVAL_SLACK = 1.0
+"""Seconds for which outdated tasks may linger, so that one command removes many of them."""
+
+WARNING_INTERVAL = 600.0
+"""The minimum number of seconds between two warnings about the same problem."""
+
+
+class RepeatedWarnings:
+    """Limits how often a lasting problem is logged."""
+
+    def __init__(self, store: TaskStore) -> None:
+        self._runtime = store.kernel.runtime
+        self._warned_at: dict[str, float] = {}
+
+    def is_due(self, subject: str) -> bool:
+        """Return whether to warn about `subject` now, and assume that the caller will."""
+        now = self._runtime.clock.now()
+        if now < self._warned_at.get(subject, -inf) + WARNING_INTERVAL:
+            return False
+        if len(self._warned_at) >= limits.ENDPOINTS_PER_SERVICE:
+            self._warned_at.clear()
+        self._warned_at[subject] = now
+        return True
+
+
+async def sleep_until_changed(store: TaskStore, seconds: float) -> None:
+    """Sleep until the state machine changes, but no longer than `seconds` or `SLEEP_MAX`."""
+    clock = store.kernel.runtime.clock
+    if seconds < inf:
+        seconds = min(max(seconds, SLEEP_MIN), SLEEP_MAX)
+    with clock.timeout_at(clock.now() + seconds):
+        await store.changed.wait()
+
+
+class TaskTimer:
+    """Runs on every member, and acts while that member is the Raft leader."""
+
+    def __init__(self, store: TaskStore) -> None:
+        self._kernel = kernel = store.kernel
+        self._clock = kernel.runtime.clock
+        self._observe = kernel.runtime.observe
+        self._store = store
+        self._machine = store.machine
+        settings = kernel.settings.task
+        self._limits = TaskLimits(settings.quota, settings.result_ttl, settings.remembered_ids)
+        self._warnings = RepeatedWarnings(store)
+        self._is_new_leader = False
+        self._down: frozenset[str] = frozenset()
+        """The nodes that gossip doesn't consider alive."""
+        self._unserved_since: dict[str, float] = {}
+        """The functions with queued tasks but no workers, whose service may merely be starting."""
+        self._evicted = 0
+        self._forgotten = 0
+
+    def register(self) -> None:
+        """Register with the kernel, which runs the timer once it has started."""
+        self._kernel.telemetry.subscribe(BecameLeader, self._on_elected)
+        self._kernel.members.on_change(self._on_members_changed)
+        self._kernel.tasks.on_start(self._run)
+
+    def _on_elected(self, event: BecameLeader) -> None:
+        self._is_new_leader = True
+        self._store.wake()
+
+    def _on_members_changed(self) -> None:
+        members = self._kernel.members.all()
+        down = frozenset(each.node_id for each in members if each.state is not MemberState.ALIVE)
+        if down != self._down:
+            self._down = down
+            self._store.wake()
+
+    async def _run(self) -> None:
+        failures = 0
+        while True:
+            warn_in = self._warn_about_losses()
+            delay = self._delay()
+            if delay > 0:
+                await sleep_until_changed(self._store, min(delay, warn_in))
+                continue
+            try:
+                await self._advance()
+                failures = 0
+            except MicroosError as error:
+                if failures and self._kernel.log.leads() and self._warnings.is_due("stalled"):
+                    log_event(self._observe, "warning", "task.tasks_stalled", reason=str(error))
+                await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                failures += 1
+
+    def _delay(self) -> float:
+        """Return the number of seconds until the state machine needs a command."""
+        machine = self._machine
+        if not self._kernel.log.leads():
+            return inf
+        # A new leader's first command lets the state machine notice a restore.
+        is_in_use = len(machine.tasks) > 0 or bool(machine.workers.state.workers)
+        if self._is_new_leader and is_in_use:
+            return 0.0
+        self._is_new_leader = False
+        if machine.tasks.state.limits != self._limits or machine.has_unfinished_steps:
+            return 0.0
+        if machine.workers.suspected != self._suspected():
+            return 0.0
+        next_uptime = min(machine.next_allowed, machine.tasks.next_removal + REMOVAL_SLACK)
+        return min(machine.next_due - self._clock.wall(), next_uptime - self._store.uptime())
+
+    def _suspected(self) -> tuple[int, ...]:
+        workers = self._machine.workers.state.workers
+        return tuple(
+            session
+            for session in sorted(workers)
+            if workers[session].registration.node_id in self._down
+        )
+
+    async def _advance(self) -> None:
+        command = AdvanceTasks(self._clock.wall(), self._limits, self._suspected())
+        with self._kernel.telemetry.recorder.span(INTERNAL, "task.schedule"):
+            await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)
+        self._is_new_leader = False
+
+    def _warn_about_losses(self) -> float:
+        """Log what the leader sees going wrong, and return the seconds until it must look again."""
+        state = self._machine.tasks.state
+        has_evicted = state.evicted > self._evicted
+        has_forgotten = state.forgotten > self._forgotten
+        self._evicted = state.evicted
+        self._forgotten = state.forgotten
+        # A new leader may still be replaying the log, whose losses have been reported.
+        if not self._kernel.log.leads() or self._is_new_leader:
+            self._unserved_since.clear()
+            return inf
+        if has_evicted and self._warnings.is_due("evicted"):
+            log_event(
+                self._observe,
+                "warning",
+                "task.task_results_evicted",
+                advice="raise `task.quota` or lower `task.result_ttl` on the voters",
+            )
+        if has_forgotten and self._warnings.is_due("forgotten"):
+            log_event(
+                self._observe,
+                "warning",
+                "task.task_ids_forgotten",
+                window=round(state.forgotten_age),
+                advice="raise `task.remembered_ids` on the voters",
+            )
+        return self._warn_about_unserved()
+
+    def _warn_about_unserved(self) -> float:
+        now = self._clock.now()
+        self._unserved_since = {
+            name: self._unserved_since.get(name, now)
+            for name, _ in self._machine.tasks.queues
+            if name not in self._machine.workers.offers
+        }
+        next_check = inf
+        for name, since in self._unserved_since.items():
+            remaining = since + self._kernel.settings.monitor.consumer_delay - now
+            if remaining > 0:
+                next_check = min(next_check, remaining)
+            elif self._warnings.is_due(name):
+                reason = no_worker_message(name)
+                log_event(self._observe, "warning", "task.task_unknown", task=name, reason=reason)
+        return next_check

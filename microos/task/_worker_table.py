@@ -1,0 +1,201 @@
+"""The workers as the state machine sees them: their slots, and the limits of their functions.
+
+An attempt occupies its slot from its assignment until its worker reports it or loses its session.
+That includes an attempt whose task has been cancelled, because its code may still be running.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import ceil, inf
+
+import msgspec
+
+from microos.task._commands import FunctionSpec, RegisterWorker
+from microos.task._record import Number
+from microos.task._table import add_to
+
+BURST_DURATION = 0.1
+"""A rate limit allows this many seconds' worth of starts at once, and at least one."""
+
+
+class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
+    key: str
+    function: FunctionSpec
+    is_isolated: bool
+    is_cancelled: bool = False
+
+
+class WorkerRecord(msgspec.Struct, array_like=True):
+    registration: RegisterWorker
+    is_paused: bool = False
+    is_suspected: bool = False
+    attempts: dict[int, AssignedAttempt] = {}
+    """By fencing number, in ascending order."""
+    last_fence: Number = 0
+
+
+class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
+    last_fence: Number = 0
+    """The function's latest assignment. The function with the lowest has waited the longest."""
+    rate_time: float = 0.0
+    """The theoretical arrival time of the generic cell rate algorithm (ITU-T I.371)."""
+
+
+class WorkerTableState(msgspec.Struct, array_like=True):
+    workers: dict[int, WorkerRecord] = {}
+    """By session."""
+    turns: dict[str, FunctionTurn] = {}
+
+
+class WorkerTable:
+    """Decides which worker, if any, may start a function's next task."""
+
+    def __init__(self, state: WorkerTableState) -> None:
+        self.state = state
+        self.sessions: dict[int, int] = {}
+        """The session that holds each fencing number."""
+        self._running: Counter[str] = Counter()
+        self._running_on: Counter[tuple[int, str]] = Counter()
+        self._processes_on: Counter[int] = Counter()
+        self._isolated_on: Counter[int] = Counter()
+        for session, worker in state.workers.items():
+            for fence, attempt in worker.attempts.items():
+                self.sessions[fence] = session
+                self._count(session, attempt, 1)
+        self._survey()
+
+    def _survey(self) -> None:
+        """Work out who offers what, after the set of active workers has changed."""
+        workers = self.state.workers
+        self.offers: dict[str, dict[int, FunctionSpec]] = {}
+        """For each function, the active workers that declare it, oldest session first."""
+        hosts: dict[str, list[int]] = {}
+        for session in sorted(workers):
+            if workers[session].is_paused:
+                continue
+            registration = workers[session].registration
+            for function in registration.functions:
+                self.offers.setdefault(function.name, {})[session] = function
+            if any(function.uses_process for function in registration.functions):
+                hosts.setdefault(registration.host, []).append(session)
+        self._process_slots: dict[int, int] = {}
+        for sessions in hosts.values():
+            for session in sessions:
+                registration = workers[session].registration
+                share = ceil(registration.cpus / len(sessions))
+                self._process_slots[session] = registration.processes or share
+
+    # Workers.
+
+    def register(self, session: int, registration: RegisterWorker) -> None:
+        worker = self.state.workers.get(session)
+        if worker is None:
+            self.state.workers[session] = WorkerRecord(registration)
+        elif registration.generation > worker.registration.generation:
+            worker.registration = registration
+            worker.is_paused = False
+        for function in self.state.workers[session].registration.functions:
+            self.state.turns.setdefault(function.name, FunctionTurn())
+        self._survey()
+
+    def pause(self, session: int) -> None:
+        self.state.workers[session].is_paused = True
+        self._survey()
+
+    def remove(self, session: int) -> None:
+        """Remove a worker whose slots have all been released."""
+        del self.state.workers[session]
+        registrations = (worker.registration for worker in self.state.workers.values())
+        declared = {each.name for registration in registrations for each in registration.functions}
+        self.state.turns = {
+            name: turn for name, turn in self.state.turns.items() if name in declared
+        }
+        self._survey()
+
+    @property
+    def suspected(self) -> tuple[int, ...]:
+        workers = self.state.workers
+        return tuple(session for session in sorted(workers) if workers[session].is_suspected)
+
+    def set_suspected(self, sessions: tuple[int, ...]) -> None:
+        suspected = set(sessions)
+        for session, worker in self.state.workers.items():
+            worker.is_suspected = session in suspected
+
+    # Slots.
+
+    def allowed_at(self, name: str) -> float:
+        """Return when a function's cluster-wide limits next allow a start, on the uptime.
+
+        Returns infinity if that takes an event other than the passing of time.
+        """
+        if name not in self.offers:
+            return inf
+        function = self._newest_declaration(name)
+        if function.global_concurrency and self._running[name] >= function.global_concurrency:
+            return inf
+        if function.rate is None:
+            return -inf
+        tolerance = max(0.0, BURST_DURATION - 1 / function.rate)
+        return self.state.turns[name].rate_time - tolerance
+
+    def _newest_declaration(self, name: str) -> FunctionSpec:
+        """Return the declaration whose cluster-wide limits apply, even during a deployment."""
+        return next(reversed(self.offers[name].values()))
+
+    def choose(self, name: str, *, is_isolated: bool) -> int | None:
+        """Return the least busy worker that has a free slot for a function.
+
+        Args:
+            is_isolated: Whether the task was running on several workers that died. A worker gets
+                only one such task at a time, so that the culprit can't take the others with it.
+        """
+        workers = self.state.workers
+        candidates = [
+            (len(workers[session].attempts), workers[session].last_fence, session)
+            for session, function in self.offers[name].items()
+            if self._has_free_slot(session, function)
+            if not (is_isolated and self._isolated_on[session])
+        ]
+        return min(candidates)[2] if candidates else None
+
+    def _has_free_slot(self, session: int, function: FunctionSpec) -> bool:
+        if self.state.workers[session].is_suspected:
+            return False
+        if function.uses_process and self._processes_on[session] >= self._process_slots[session]:
+            return False
+        return self._running_on[session, function.name] < function.concurrency
+
+    def assign(self, session: int, fence: int, attempt: AssignedAttempt, now: float) -> None:
+        name = attempt.function.name
+        worker = self.state.workers[session]
+        worker.attempts[fence] = attempt
+        worker.last_fence = fence
+        self.sessions[fence] = session
+        self._count(session, attempt, 1)
+        turn = self.state.turns[name]
+        turn.last_fence = fence
+        if (rate := self._newest_declaration(name).rate) is not None:
+            turn.rate_time = max(turn.rate_time, now) + 1 / rate
+
+    def attempt(self, fence: int) -> AssignedAttempt | None:
+        session = self.sessions.get(fence)
+        return None if session is None else self.state.workers[session].attempts[fence]
+
+    def release(self, fence: int) -> None:
+        session = self.sessions.pop(fence)
+        attempt = self.state.workers[session].attempts.pop(fence)
+        self._count(session, attempt, -1)
+
+    def _count(self, session: int, attempt: AssignedAttempt, change: int) -> None:
+        name = attempt.function.name
+        add_to(self._running, name, change)
+        add_to(self._running_on, (session, name), change)
+        if attempt.function.uses_process:
+            add_to(self._processes_on, session, change)
+        if attempt.is_isolated:
+            add_to(self._isolated_on, session, change)
+
+    def check(self) -> None:
+        assert vars(WorkerTable(self.state)) == vars(self)

@@ -1,0 +1,97 @@
+"""Tasks that misbehave, for the tests of child processes. Each notes its process in a folder."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import microos
+import microos.blocking
+from microos.metrics import Counter
+from microos.service import HandlerCall
+
+service = microos.Service("jobs")
+node = microos.blocking.lazy(service)
+
+leaked: list[bytes] = []
+
+
+class OddError(Exception):
+    """An exception that the default pickling can't restore."""
+
+    def __init__(self, *, code: int) -> None:
+        super().__init__(f"code {code}")
+
+
+@service.lifespan
+def owner() -> Iterator[int]:
+    yield os.getpid()
+
+
+@microos.middleware("handler")
+def shout(call: HandlerCall, proceed: Any) -> object:
+    result = proceed(call)
+    return result.upper() if isinstance(result, str) else result
+
+
+def note_start(folder: str) -> None:
+    """Start a subprocess, which must not outlive this one, and record both process IDs."""
+    helper = subprocess.Popen(["sleep", "600"])
+    leaked.append(helper)  # type: ignore[arg-type]
+    with Path(folder, "pids").open("a", encoding="utf-8") as file:
+        file.write(f"{os.getpid()} {helper.pid}\n")
+
+
+@service.task
+def use_node(key: str) -> str:
+    assert owner.get() == os.getpid()
+    node.kv.bucket("jobs").put(key, os.getpid())
+    microos.blocking.current_node().kv.bucket("jobs").get(key)
+    Counter("jobs_visits", "Visits.").inc()
+    with microos.span("inside"):
+        logging.getLogger("jobs").warning("stored %s", key)
+    return microos.current_task().id
+
+
+@service.task(attempts=1)
+def raise_error() -> None:
+    raise OddError(code=7)
+
+
+@service.task(max_crashes=2, backoff=0)
+def crash() -> None:
+    os.abort()
+
+
+@service.task(attempts=1, timeout=0.5)
+def hold_gil(folder: str) -> None:
+    note_start(folder)
+    ctypes.PyDLL(None).sleep(600)
+
+
+@service.task(backoff=0)
+def hang_until(folder: str, attempt: int) -> int:
+    note_start(folder)
+    task = microos.current_task()
+    if task.attempt < attempt:
+        task.report_progress(0.5, "hanging")
+        time.sleep(0.1)  # Lets the progress out.
+        ctypes.PyDLL(None).sleep(600)
+    return task.attempt
+
+
+@service.task
+def leak(size: int) -> int:
+    leaked.append(b"x" * size)
+    return os.getpid()
+
+
+@service.task(attempts=1)
+def wait_for_another() -> int:
+    return microos.blocking.current_node().tasks.enqueue(leak, 0).result()
