@@ -141,12 +141,12 @@ def test_retries_follow_the_backoff_or_the_delay_that_the_task_asks_for() -> Non
         gaps = [later - earlier for earlier, later in pairwise(starts)]
         assert gaps == pytest.approx([2.0, 10.0, 5.0, 6.0], rel=0.12)
         details = await handle.details()
-        assert [each.error[:25] for each in details.history] == [
+        assert [each.error.partition(";")[0] for each in details.history] == [
             "ConnectionError: refused",
             "RetryLater: too many requests",
             "KeyError: 'template'",
-            "the attempt timed out aft",
-            "RejectedError: no such ad",
+            "the attempt timed out after 1 s and was cancelled",
+            "RejectedError: no such address",
         ]
         assert "in flaky" in details.traceback
 
