@@ -146,7 +146,7 @@ def check_cron(node: Node) -> None:
     clock = microos.Service("clock")
     ticks: SimpleQueue[datetime] = SimpleQueue()
 
-    @clock.cron("* * * * * *", timezone="Europe/Berlin")
+    @clock.cron("* * * * * *", timezone="Europe/Berlin", executor="thread")
     def record(tick: datetime) -> None:
         ticks.put(tick)
 
