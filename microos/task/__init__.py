@@ -7,6 +7,7 @@
 | The Raft log | `_machine.py`, with `_table.py`, `_worker_table.py` and `_dependencies.py` |
 | The leader | `_timer.py` reports the time, `_delayed_events.py` publishes |
 | A worker | `_worker.py` takes `_assignments.py`, and runs `_attempt.py` or `_process_pool.py` |
+| One elected worker | `_cron_ticker.py` enqueues the ticks that `_cron.py` computes |
 """
 
 from typing import TYPE_CHECKING

@@ -39,7 +39,7 @@ def describe_application(
         SettingsError: If a child couldn't follow them.
     """
     first = next(task.name for service in services for task in service.tasks)
-    if lazy_substitutes:
+    if lazy_substitutes:  # This process is itself a child, which must not start children.
         _reject(first, "loading it opens a node; do that under `if __name__ == '__main__':`")
     described = [_describe_service(service) for service in services]
     modules = [path.module for each in described for path in (*each.tasks, *each.lifespans)]
@@ -96,7 +96,11 @@ def _path_of(function: Callable[..., Any], task: str, subject: str) -> ImportPat
     # `importlib.util.find_spec` would accept any module that is already loaded.
     is_findable = any(finder.find_spec(package, None) for finder in sys.meta_path)
     if not (is_findable or path.module in MAIN_MODULES):
-        _reject(task, f"{subject} is in the module {path.module!r}, which isn't on Python's path")
+        _reject(
+            task,
+            f"{subject} is in the module {path.module!r}, which isn't on Python's path; add its "
+            "directory to `sys.path`",
+        )
     return path
 
 
@@ -123,7 +127,11 @@ def _main_module_source(task: str) -> dict[str, object]:
     name = getattr(main.__spec__, "name", None)
     path = getattr(main, "__file__", None)
     if path is None or not Path(path).is_file() or (name or "").endswith("__main__"):
-        _reject(task, "it is defined in an interactive session or in a package's `__main__`")
+        _reject(
+            task,
+            "it is defined in an interactive session or in a package's `__main__`; move it to "
+            "another module",
+        )
     if not _is_guarded(main, Path(path)):
         _reject(
             task,

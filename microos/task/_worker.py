@@ -76,6 +76,7 @@ class _Registration:
         """By fencing number, until their outcomes have been committed."""
         self.cancelled_fences: set[int] = set()
         self.poll = trio.CancelScope()
+        """Cancelled by the last attempt to end, so that `_drain` needn't wait for its poll."""
 
     def stop_all(self, reason: str) -> None:
         for attempt in self.attempts.values():
