@@ -405,8 +405,8 @@ class Events(Handle):
         """Get or change the cluster-wide retention policy.
 
         Settings that you omit are left unchanged, so calling this method without arguments returns
-        the current policy. With Kafka, the policy applies only to tasks, platform events and dead
-        letters; Kafka's own configuration governs the rest.
+        the current policy. With Kafka, the policy applies only to platform events and dead letters;
+        Kafka's own configuration governs the rest.
 
         Args:
             seconds: How long events are retained, at least 1. A new cluster uses 24 hours.

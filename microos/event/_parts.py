@@ -1,7 +1,7 @@
 """Builds the parts that store, read and deliver durable events.
 
-Applications use them through `node.events` (`event/_events.py`). Tasks, outboxes and monitoring
-use them directly.
+Applications use them through `node.events` (`event/_events.py`). Delayed events, outboxes and
+monitoring use them directly.
 """
 
 from __future__ import annotations

@@ -8,6 +8,6 @@
 | `progress` | the consumer core for partitions, and its encoding as committed offsets |
 | `broker` | the `EventBroker` that `Events` uses |
 
-Only application topics move to Kafka. Tasks, platform events and the dead letters that operators
-resolve stay in the cluster's own log, because they depend on its total order and deduplication.
+Only application topics move to Kafka. Platform events and the dead letters that operators resolve
+stay in the cluster's own log, because they depend on its total order and deduplication.
 """
