@@ -7,6 +7,9 @@ import msgspec
 CANCELLED = "cancelled"
 """The `error` of a span that was cancelled."""
 
+TASK_ID = "task"
+"""The field that marks a handler span as an attempt of a background task."""
+
 EVENT_ID = "event_id"
 """The field that identifies the event which a span published or handled."""
 
@@ -95,8 +98,8 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_event_handler(self) -> bool:
-        """Whether the span is one delivery of a durable event to a handler."""
-        return self.kind == "handler" and EVENT_ID in self.fields
+        """Whether the span is one delivery of a durable event or a task to a handler."""
+        return self.kind == "handler" and (EVENT_ID in self.fields or TASK_ID in self.fields)
 
 
 def exception_attributes(span: Span) -> dict[str, str]:

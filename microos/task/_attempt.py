@@ -17,6 +17,7 @@ from microos._cluster.calls.incoming import NO_METADATA, IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.activity import Activity
 from microos._telemetry.log_record import describe_error, safe_excerpt
+from microos._telemetry.span import TASK_ID
 from microos.errors import MicroosError, RejectedError, RemoteError
 from microos.rpc.failure import error_to_frame
 from microos.task._assignments import Assignment
@@ -134,7 +135,7 @@ class LocalAttempt:
             span=assignment.span,
             is_own=True,
             on_start=self._note_start,
-            span_fields={"task": assignment.id, "attempt": assignment.attempt},
+            span_fields={TASK_ID: assignment.id, "attempt": assignment.attempt},
         )
 
     def _conclude(self, error: MicroosError | None) -> AttemptEnd:
@@ -186,10 +187,9 @@ class LocalAttempt:
     def _note_start(self) -> None:
         self._has_started = True
 
-    def note_return(self, value: object) -> None:
+    def note_return(self) -> None:
         self._has_returned = True
-        if value is not None:
-            self._listener.on_return()
+        self._listener.on_return()
 
     def note_result(self, data: bytes, error: Exception | None = None) -> None:
         self._result = (data, error)

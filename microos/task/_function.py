@@ -143,7 +143,7 @@ def _noting_return(invoke: Callable[..., Any], *, is_async: bool) -> Callable[..
     def note(value: object) -> object:
         running = running_attempt.get()
         assert running is not None
-        running.note_return(value)
+        running.note_return()
         return value
 
     def invoke_blocking(*arguments: Any) -> object:

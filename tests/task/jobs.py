@@ -37,6 +37,8 @@ def owner() -> Iterator[int]:
 @microos.middleware("handler")
 def shout(call: HandlerCall, proceed: Any) -> object:
     result = proceed(call)
+    if leaked == [b"returned"]:
+        time.sleep(600)
     return result.upper() if isinstance(result, str) else result
 
 
@@ -95,3 +97,8 @@ def leak(size: int) -> int:
 @service.task(attempts=1)
 def wait_for_another() -> int:
     return microos.blocking.current_node().tasks.enqueue(leak, 0).result()
+
+
+@service.task(timeout=2.0)
+def return_to_slow_middleware() -> None:
+    leaked[:] = [b"returned"]

@@ -100,6 +100,14 @@ def test_a_crash_a_hang_or_a_leak_costs_only_its_own_child(tmp_path: Path) -> No
         assert not {check for check in checks if check.startswith(("node_", "service_"))}
 
 
+def test_a_function_that_has_returned_succeeds_even_if_its_child_is_then_killed() -> None:
+    with worker() as node:
+        handle = node.tasks.enqueue(jobs.return_to_slow_middleware)
+
+        eventually(lambda: handle.status().state == "succeeded", "the task has succeeded")
+        assert handle.status().attempts == 1
+
+
 @pytest.mark.linux("the kernel's signal to a child whose parent has died")
 def test_a_task_survives_the_death_of_its_child_its_worker_and_the_leader(tmp_path: Path) -> None:
     with Processes(tmp_path) as processes:

@@ -112,6 +112,45 @@ def test_another_service_cannot_take_an_id(driver: Driver) -> None:
     assert driver.enqueue("t", name="mailer.other") == "conflict"
 
 
+def test_functions_take_turns_for_a_shared_slot(driver: Driver) -> None:
+    other = "mailer.other"
+    for number in range(3):
+        driver.enqueue(f"a{number}")
+    for number in range(3):
+        driver.enqueue(f"b{number}", name=other)
+    driver.register(
+        1, *(FunctionSpec(name, 64, uses_process=True) for name in (NAME, other)), processes=1
+    )
+
+    order = ""
+    while running := driver.running():
+        order += running[0][0]
+        driver.finish(running[0])
+
+    assert order in ("ababab", "bababa")
+
+
+def test_functions_share_the_slots_of_a_new_worker(driver: Driver) -> None:
+    other = "mailer.other"
+    for number in range(4):
+        driver.enqueue(f"a{number}")
+        driver.enqueue(f"b{number}", name=other)
+
+    driver.register(
+        1, *(FunctionSpec(name, 64, uses_process=True) for name in (NAME, other)), processes=4
+    )
+
+    assert sorted(driver.running()) == ["a0", "a1", "b0", "b1"]
+
+
+def test_a_bulk_change_spares_a_task_that_has_changed_since_it_was_selected(driver: Driver) -> None:
+    driver.enqueue("t")
+    driver.register(1, FunctionSpec(NAME))
+
+    assert driver.apply(ChangeTask("t", NAME, "cancel", if_state="queued")) == "ignored"
+    assert driver["t"].state == "running"
+
+
 def test_a_late_report_counts_only_if_no_newer_attempt_has_started(driver: Driver) -> None:
     function = FunctionSpec(NAME, concurrency=2, max_crashes=5)
     driver.register(1, function)

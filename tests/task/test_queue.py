@@ -126,7 +126,7 @@ def test_retries_follow_the_backoff_or_the_delay_that_the_task_asks_for() -> Non
             case 2:
                 raise RetryLater(10.0, "too many requests")
             case 3:
-                raise KeyError("template")
+                raise OSError("no such file: \udce9.pdf")  # As `os.listdir` decodes Latin-1.
             case 4:
                 await trio.sleep(9.0)
         raise RejectedError("no such address")
@@ -144,11 +144,13 @@ def test_retries_follow_the_backoff_or_the_delay_that_the_task_asks_for() -> Non
         assert [each.error.partition(";")[0] for each in details.history] == [
             "ConnectionError: refused",
             "RetryLater: too many requests",
-            "KeyError: 'template'",
+            "OSError: no such file: \\udce9.pdf",
             "the attempt timed out after 1 s and was cancelled",
             "RejectedError: no such address",
         ]
         assert "in flaky" in details.traceback
+        spans = (await cluster[0].traces.read(details.trace)).spans
+        assert sum(span.is_event_handler for span in spans) == 5  # Exporters draw a queue for them.
 
     run_cluster(scenario, 1, services=lambda _: [service])
 
