@@ -519,8 +519,8 @@ class Service:
                 By default there is no limit.
             max_crashes: How many times the process that runs the task may die before the task
                 fails. Defaults to 3.
-            max_interruptions: How many times the task may be interrupted by its worker's shutdown
-                or lost lease before it fails. Defaults to 5.
+            max_interruptions: How many times the task may be interrupted by its worker's shutdown,
+                or by the loss of its child's parent, before it fails. Defaults to 5.
             executor: Where a `def` function runs. With `"process"`, the default, it must be
                 importable. With `"thread"` it can be a closure, but can't be stopped, and a crash
                 takes the worker down. An `async def` function always runs on the event loop.

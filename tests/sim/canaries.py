@@ -949,7 +949,7 @@ CANARIES = (
         replacement="        if time_of(entry) > time + 1:\n",
         scenario="tasks",
         violates=("safety task.early",),
-        seeds=first(0, 10),
+        seeds=first(1, 10),
     ),
     Canary(
         name="leaves-tasks-beside-idle-workers",

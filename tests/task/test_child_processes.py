@@ -100,7 +100,10 @@ def test_a_crash_a_hang_or_a_leak_costs_only_its_own_child(tmp_path: Path) -> No
         assert not {check for check in checks if check.startswith(("node_", "service_"))}
 
 
-def test_a_function_that_has_returned_succeeds_even_if_its_child_is_then_killed() -> None:
+def test_a_function_that_has_returned_succeeds_even_if_its_child_is_then_killed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos.task._process_pool.ENCODING_TIMEOUT", 0.1)
     with worker() as node:
         handle = node.tasks.enqueue(jobs.return_to_slow_middleware)
 

@@ -118,9 +118,8 @@ def test_functions_take_turns_for_a_shared_slot(driver: Driver) -> None:
         driver.enqueue(f"a{number}")
     for number in range(3):
         driver.enqueue(f"b{number}", name=other)
-    driver.register(
-        1, *(FunctionSpec(name, 64, uses_process=True) for name in (NAME, other)), processes=1
-    )
+    functions = [FunctionSpec(name, 64, uses_process=True) for name in (NAME, other)]
+    driver.register(1, *functions, processes=1)
 
     order = ""
     while running := driver.running():
@@ -136,9 +135,8 @@ def test_functions_share_the_slots_of_a_new_worker(driver: Driver) -> None:
         driver.enqueue(f"a{number}")
         driver.enqueue(f"b{number}", name=other)
 
-    driver.register(
-        1, *(FunctionSpec(name, 64, uses_process=True) for name in (NAME, other)), processes=4
-    )
+    functions = [FunctionSpec(name, 64, uses_process=True) for name in (NAME, other)]
+    driver.register(1, *functions, processes=4)
 
     assert sorted(driver.running()) == ["a0", "a1", "b0", "b1"]
 
