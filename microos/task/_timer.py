@@ -11,6 +11,7 @@ from math import inf
 
 from microos._base import limits
 from microos._base.backoff import Backoff
+from microos._base.types import BootId, NodeId, SessionId, is_untrusted
 from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError
@@ -78,8 +79,8 @@ class TaskTimer:
         self._limits = TaskLimits(settings.quota, settings.result_ttl, settings.remembered_ids)
         self._warnings = RepeatedWarnings(store)
         self._is_new_leader = False
-        self._down: frozenset[str] = frozenset()
-        """The nodes that gossip doesn't consider alive."""
+        self._alive: frozenset[tuple[NodeId, BootId]] = frozenset()
+        """The processes that gossip considers alive."""
         self._unserved_since: dict[str, float] = {}
         """The functions with queued tasks but no workers, whose service may merely be starting."""
         self._evicted = 0
@@ -97,12 +98,15 @@ class TaskTimer:
 
     def _on_members_changed(self) -> None:
         members = self._kernel.members.all()
-        down = frozenset(each.node_id for each in members if each.state is not MemberState.ALIVE)
-        if down != self._down:
-            self._down = down
+        alive = frozenset(
+            (each.node_id, each.boot) for each in members if each.state is MemberState.ALIVE
+        )
+        if alive != self._alive:
+            self._alive = alive
             self._store.wake()
 
     async def _run(self) -> None:
+        self._on_members_changed()
         failures = 0
         while True:
             warn_in = self._warn_about_losses()
@@ -138,11 +142,16 @@ class TaskTimer:
 
     def _suspected(self) -> tuple[int, ...]:
         workers = self._machine.workers.state.workers
-        return tuple(
-            session
-            for session in sorted(workers)
-            if workers[session].registration.node_id in self._down
-        )
+        return tuple(session for session in sorted(workers) if self._is_suspected(session))
+
+    def _is_suspected(self, session: int) -> bool:
+        group = self._kernel.log.group
+        owner = None if group is None else group.machines.sessions().get(SessionId(session))
+        if owner is None or is_untrusted(owner.node_id):  # Untrusted clients don't gossip.
+            return False
+        # Sessions outlast a restart of the whole cluster. Gossip then reports no failure, because
+        # it has never heard of the old workers, or knows only their successors.
+        return (owner.node_id, owner.boot) not in self._alive
 
     async def _advance(self) -> None:
         command = AdvanceTasks(self._clock.wall(), self._limits, self._suspected())

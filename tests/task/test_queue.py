@@ -66,6 +66,27 @@ def test_idle_workers_take_the_tasks_that_a_busy_or_crashed_one_cannot() -> None
     run_cluster(scenario, 4, first=1, seeds=1, services=lambda n: [service] if n else [])
 
 
+@pytest.mark.parametrize("is_client", [False, True])
+def test_no_task_goes_to_a_worker_that_died_with_the_whole_cluster(is_client: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.start(1, client=is_client)
+        await cluster.ready()
+        await (await cluster[0].tasks.enqueue(send, 0)).result()
+        for number in (0, 1):
+            cluster.crash(number)
+        await cluster.sleep(1.0)
+        cluster.start(0)
+        cluster.start(1, client=is_client)
+        await cluster.ready()
+
+        for number in range(4):
+            handle = await cluster[0].tasks.enqueue(send, number)
+            assert await handle.result(timeout=3.0) == 2 * number
+
+    run_cluster(scenario, 2, first=1, seeds=1, services=on_machine(1, [mailer([], max_crashes=1)]))
+
+
 def test_tasks_start_by_priority_and_expire_while_they_wait() -> None:
     runs: list[int] = []
 
