@@ -48,6 +48,13 @@ Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory 
 (IEEE/ACM Transactions on Networking, 1998).
 """
 
+RESULTS_RESERVE = 1 / 8
+"""The part of the space that the backlogs leave in which results outrank failed tasks.
+
+Without it, one function's failures could fill the quota, and every new result would be dropped by
+the very command that stores it.
+"""
+
 REMOVALS_MAX = 4096
 """The number of finished tasks that one command may remove, so that it can't block the loop."""
 
@@ -89,6 +96,8 @@ class TaskTable:
         """The part of `size` that belongs to unfinished tasks, and so can't be freed."""
         self.backlogs: Counter[str] = Counter()
         """That size by function or topic."""
+        self._completed_size = 0
+        """The part of `size` that belongs to tasks that have succeeded or been cancelled."""
         self.counts: Counter[tuple[str, str]] = Counter()
         """The number of tasks by function and state, plus the states `held` and `overdue`."""
         self.queues: dict[tuple[str, bool], Index] = {}
@@ -96,7 +105,7 @@ class TaskTable:
         self.delayed_tasks: Index = SortedList()
         self.delayed_events: Index = SortedList()
         self.expiring: Index = SortedList()
-        # The finished tasks, oldest first. The indexes are in the order of eviction.
+        # The finished tasks, oldest first.
         self._completed: Index = SortedList()
         self._failed: Index = SortedList()
         self._held: Index = SortedList()
@@ -206,7 +215,7 @@ class TaskTable:
     def evict(self, now: float) -> None:
         """Reduce finished tasks to their outcomes until the quota is met."""
         for _ in range(REMOVALS_MAX):
-            index = self._completed or self._failed or self._held
+            index = self._first_to_evict()
             if self.size <= self.state.limits.quota or not index:
                 break
             key = key_of(index[0])
@@ -218,6 +227,12 @@ class TaskTable:
                 if ids is self._own_ids:
                     self._count_forgotten(now, ids.oldest_time)
                 ids.remove_oldest()
+
+    def _first_to_evict(self) -> Index:
+        reserve = RESULTS_RESERVE * (self.state.limits.quota - self.backlog_size)
+        if self._failed and self._completed_size <= reserve:
+            return self._failed
+        return self._completed or self._failed or self._held
 
     def _count_forgotten(self, now: float, finished_at: float) -> None:
         age = max(0.0, now - finished_at)
@@ -270,6 +285,8 @@ class TaskTable:
         if task.state not in FINISHED:
             self.backlog_size += size
             add_to(self.backlogs, task.name, size)
+        elif task.state != "failed":
+            self._completed_size += size
         if not is_event_key(key):
             add_to(self.counts, (task.name, task.state), count)
         if task.is_held:

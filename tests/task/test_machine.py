@@ -259,6 +259,21 @@ def test_the_errors_of_a_failing_backlog_do_not_outgrow_the_quota() -> None:
     assert driver.machine.tasks.size < 1.5 * 20_000
 
 
+def test_failed_tasks_leave_room_for_new_results_but_outlast_old_ones() -> None:
+    driver = Driver(quota=50_000)
+    driver.register(1, FunctionSpec(NAME))
+    for number in range(50):
+        driver.enqueue(f"bad{number}", size=1000)
+        driver.finish(f"bad{number}", "failed")
+
+    for number in range(30):
+        driver.enqueue(f"good{number}")
+        driver.finish(f"good{number}", data=bytes(3000))
+        assert driver[f"good{number}"].data
+
+    assert driver["bad25"].payload and not driver["good25"].data
+
+
 def test_a_clock_that_jumps_ahead_removes_no_result(driver: Driver) -> None:
     driver.register(1, FunctionSpec(NAME))
     driver.enqueue("t")
