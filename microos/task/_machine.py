@@ -470,7 +470,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             problem = f"the worker {worker.registration.node_name} exited or lost its lease"
             presumed = AttemptOutcome("interrupted" if is_innocent else "crashed", problem)
             self._end_attempt(fence, outcome or presumed)
-        self.workers.remove(session)
+        self.workers.remove(session, self.uptime)
         self._notified[session] = None
 
     def _finish_attempt(self, report: FinishAttempt) -> None:

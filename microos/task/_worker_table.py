@@ -103,13 +103,16 @@ class WorkerTable:
         self.state.workers[session].is_paused = True
         self._survey()
 
-    def remove(self, session: int) -> None:
+    def remove(self, session: int, now: float) -> None:
         """Remove a worker whose slots have all been released."""
         del self.state.workers[session]
         registrations = (worker.registration for worker in self.state.workers.values())
         declared = {each.name for registration in registrations for each in registration.functions}
+        # A rate limit must hold even if a function's only worker is replaced.
         self.state.turns = {
-            name: turn for name, turn in self.state.turns.items() if name in declared
+            name: turn
+            for name, turn in self.state.turns.items()
+            if name in declared or turn.rate_time > now
         }
         self._survey()
 

@@ -211,6 +211,20 @@ def test_the_workers_of_a_machine_divide_its_cpus(
     assert len(driver.running(9)) == 3
 
 
+def test_a_rate_limit_survives_the_replacement_of_the_only_worker(driver: Driver) -> None:
+    function = FunctionSpec(NAME, rate=1 / 60)
+    driver.register(1, function)
+    driver.enqueue("first")
+    driver.enqueue("second")
+    driver.finish("first")
+
+    driver.lose(1)
+    driver.register(2, function)
+    assert driver["second"].state == "queued"
+    driver.advance(61.0)
+    assert driver["second"].state == "running"
+
+
 def test_a_task_that_kills_its_workers_does_not_take_its_neighbors_down(driver: Driver) -> None:
     driver.enqueue("poison")
     driver.enqueue("innocent")
