@@ -254,7 +254,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case RescheduleTask():
                 return self._reschedule(operation)
             case RegisterWorker():
-                self.workers.register(session, operation)
+                self.workers.register(session, operation, self.uptime)
             case PauseWorker():
                 self._pause_worker(session, operation)
         return "done"

@@ -88,7 +88,7 @@ class WorkerTable:
 
     # Workers.
 
-    def register(self, session: int, registration: RegisterWorker) -> None:
+    def register(self, session: int, registration: RegisterWorker, now: float) -> None:
         worker = self.state.workers.get(session)
         if worker is None:
             self.state.workers[session] = WorkerRecord(registration)
@@ -96,7 +96,11 @@ class WorkerTable:
             worker.registration = registration
             worker.is_paused = False
         for function in self.state.workers[session].registration.functions:
-            self.state.turns.setdefault(function.name, FunctionTurn())
+            turn = self.state.turns.setdefault(function.name, FunctionTurn())
+            if function.rate is not None:
+                # If a deployment has raised the rate, the wait for the old one is cut short.
+                longest_wait = max(BURST_DURATION, 1 / function.rate)
+                turn.rate_time = min(turn.rate_time, now + longest_wait)
         self._survey()
 
     def pause(self, session: int) -> None:

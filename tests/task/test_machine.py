@@ -225,6 +225,18 @@ def test_a_rate_limit_survives_the_replacement_of_the_only_worker(driver: Driver
     assert driver["second"].state == "running"
 
 
+def test_a_higher_rate_applies_as_soon_as_it_is_deployed(driver: Driver) -> None:
+    driver.register(1, FunctionSpec(NAME, rate=1 / 86400))
+    driver.enqueue("first")
+    driver.enqueue("second")
+    driver.finish("first")
+
+    driver.register(2, FunctionSpec(NAME, rate=1.0))
+    driver.advance(1.0)
+
+    assert driver["second"].state == "running"
+
+
 def test_a_task_that_kills_its_workers_does_not_take_its_neighbors_down(driver: Driver) -> None:
     driver.enqueue("poison")
     driver.enqueue("innocent")
