@@ -44,6 +44,27 @@ class Dependencies:
                 del self.dependents[dependency]
         return tuple(unmet)
 
+    def may_form_cycle(self, key: str, dependencies: list[str], steps: int) -> bool:
+        """Return whether a task would end up waiting for itself, or `steps` edges can't tell."""
+        # A dependency must exist first, so a longer cycle needs a task that already waits for this.
+        if key not in self.dependents:
+            return key in dependencies
+        # The search follows what the task would wait for. Anyone can add tasks that wait for it,
+        # so those must not use up the steps.
+        pending = list(dependencies)
+        seen: set[str] = set()
+        while pending:
+            dependency = pending.pop()
+            if dependency in seen:
+                continue
+            seen.add(dependency)
+            unmet = self.state.unmet.get(dependency, {})
+            steps -= len(unmet)
+            if dependency == key or steps < 0:
+                return True
+            pending.extend(unmet)
+        return False
+
     def succeeded(self, dependency: str) -> None:
         for key in sorted(self.dependents.pop(dependency, ())):
             unmet = self.state.unmet[key]

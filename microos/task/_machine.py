@@ -275,8 +275,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             if dependency is None:
                 return "unknown_dependency"
             after.append(dependency)
-        # A dependency must exist first, so a cycle needs a task that something already waits for.
-        if key in after or (after and key in self.dependencies.dependents):
+        if self.dependencies.may_form_cycle(key, after, STEPS_MAX):
             return "cycle"
         task = TaskRecord(
             name=request.name,

@@ -807,8 +807,8 @@ def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
             )
         case "cycle":
             return RejectedError(
-                f"{problem}: other tasks are waiting for {request.id!r}, so new dependencies could "
-                "form a cycle; replace it without `after`, or choose another ID"
+                f"{problem}: the dependencies of {request.id!r} form a cycle, or are too many to "
+                "rule one out; change `after`, or choose another ID"
             )
         case _:
             return quota_error(problem, result.largest)

@@ -274,6 +274,16 @@ def test_replacing_a_task_cannot_form_a_cycle(driver: Driver) -> None:
     assert driver.enqueue("second", "second", replace=True) == "cycle"
 
 
+def test_waiting_for_a_task_does_not_keep_it_from_being_replaced(driver: Driver) -> None:
+    driver.enqueue("first")
+    driver.enqueue("second", "first")
+    driver.enqueue("third", "second")
+    driver.enqueue("stranger", "second", name="squatter.run")
+
+    assert driver.enqueue("second", "first", size=1, replace=True) == "done"
+    assert driver.enqueue("first", "third", replace=True) == "cycle"
+
+
 def test_the_errors_of_a_failing_backlog_do_not_outgrow_the_quota() -> None:
     driver = Driver(quota=20_000)
     ids = [f"t{number}" for number in range(100) if driver.enqueue(f"t{number}") == "done"]
