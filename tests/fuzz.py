@@ -53,6 +53,7 @@ TARGETS: Sequence[Callable[[int], object]] = (
     ring.test_no_request_or_response_crashes_the_core,
     rpc.test_malformed_input_raises_only_protocol_errors,
     machines.test_no_command_crashes_the_state_machines,
+    machines.test_no_command_crashes_the_task_machines,
     node.test_a_node_survives_malformed_input_on_every_channel,
     lambda seed: runs.test_guarantees_hold_while_a_member_sends_random_messages(
         seed, "node" if seed % 4 == 0 else "cores"

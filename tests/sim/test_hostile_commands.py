@@ -35,7 +35,9 @@ from microos.sync import _messages as locks
 from microos.sync._machine import LockMachine
 from microos.task import _machine as tasks
 from microos.task._audit import AuditTaskAction, TaskAuditMachine
+from microos.task._commands import AttemptOutcome, FinishAttempt, TaskBatch, TaskOperation
 from microos.task._commands import Command as TaskCommand
+from microos.task._record import TIME_MAX, TaskReference, id_of
 from tests.sim.fuzzer import MessageFuzzer
 
 COMMANDS: dict[int, Any] = {
@@ -148,15 +150,82 @@ def generator(rng: random.Random, machines: CompositeMachine) -> MessageFuzzer:
     return fuzzer
 
 
+def task_generator(rng: random.Random, machines: CompositeMachine) -> MessageFuzzer:
+    """Return a generator whose task names and times can be decoded, and whose IDs collide."""
+    queue = machines._machines[13]
+    assert isinstance(queue, tasks.TaskMachine)
+
+    def time() -> float:
+        return rng.choice([0.0, 1.0, 1e4, 1e9, TIME_MAX - 0.5])
+
+    def optional_time() -> float | None:
+        return rng.choice([None, None, time()])
+
+    def operation() -> Any:
+        running = list(queue.workers.sessions)
+        if not running or rng.random() < 0.8:
+            return fuzzer.of(TaskOperation)
+        fence = rng.choice(running)
+        attempt = queue.workers.attempt(fence)
+        assert attempt is not None
+        outcome = fuzzer.of(AttemptOutcome)
+        return FinishAttempt(id_of(attempt.key), attempt.function.name, fence, outcome)
+
+    fuzzer = MessageFuzzer(
+        rng,
+        lambda: [*machines.sessions(), *queue.workers.sessions, *range(4)],
+        {
+            **dict.fromkeys(["time", "now", "cursor", "next_tick", "catch_up"], time),
+            **dict.fromkeys(["due", "expires", "retry_at", "expected_cursor"], optional_time),
+            "id": lambda: rng.choice("abcdef"),
+            "name": lambda: rng.choice(["s.f", "s.f", "s.f", "s.g", "t.f"]),
+            "operations": lambda: tuple(operation() for _ in range(rng.randrange(8))),
+            "after": lambda: tuple(fuzzer.of(TaskReference) for _ in range(rng.choice([0, 1, 2]))),
+            "DelayEvent.due": time,
+            "record": lambda: rng.choice([encode(fuzzer.of(EventRecord)), b"\xc1"]),
+            "quota": lambda: rng.choice([0, 3000, 1 << 20, 1 << 20, (1 << 63) - 1]),
+            "published": lambda: tuple(
+                (key, queue.tasks[key].serial) for key in queue.tasks.state.records
+            ),
+            "postponed": lambda: tuple((key, time()) for key in queue.tasks.state.records),
+        },
+    )
+    return fuzzer
+
+
 @pytest.mark.seeds(15)
 def test_no_command_crashes_the_state_machines(seed: int) -> None:
-    """The resulting state is valid and survives a snapshot round trip."""
     rng = random.Random(seed)
     machines = new_machines()
-    fuzzer = generator(rng, machines)
+    choices = [(number, COMMANDS.get(number, int)) for number in (0, *range(1, 9), *range(1, 13))]
+    apply_at_random(rng, machines, generator(rng, machines), choices)
+
+
+@pytest.mark.seeds(15)
+def test_no_command_crashes_the_task_machines(seed: int) -> None:
+    """A task takes several commands to get anywhere, so these machines need a run of their own."""
+    rng = random.Random(seed)
+    machines = new_machines()
+    choices = [(number, COMMANDS[number]) for number in (0, 0, 13, 13, 13, 14)]
+    choices += [(13, TaskBatch)] * 8
+    apply_at_random(rng, machines, task_generator(rng, machines), choices)
+
+
+def apply_at_random(
+    rng: random.Random,
+    machines: CompositeMachine,
+    fuzzer: MessageFuzzer,
+    choices: list[tuple[int, Any]],
+) -> None:
+    """Check that the state stays valid and survives a snapshot round trip.
+
+    Args:
+        choices: The number of a state machine and a type of command for it.
+    """
     for index in range(1, 250):
-        number, session = rng.choice([0, *range(1, 9), *range(1, 12)]), 0
-        body = encode(fuzzer.of(COMMANDS.get(number, int)))
+        number, command_type = rng.choice(choices)
+        session = 0
+        body = encode(fuzzer.of(command_type))
         if len(machines.sessions()) < 3:
             number, body = 0, encode(OpenSession(10.0, NodeId("a"), BootId(index)))
         elif rng.random() < 0.95:
