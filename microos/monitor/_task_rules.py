@@ -56,6 +56,9 @@ def _check_overdue_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_backlog(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for each in snapshot.tasks.counts:
+        if each.handed_back:
+            yield _handed_back_finding(each)
+            continue
         age = snapshot.tasks.now - each.queued_since
         if not each.queued or age < snapshot.thresholds.consumer_delay:
             continue
@@ -73,6 +76,21 @@ def _check_backlog(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         else:
             continue
         yield Finding("task_backlog", "warning", "task", name, problem, advice, each.queued_since)
+
+
+def _handed_back_finding(counts: TaskCounts) -> Finding:
+    """Such tasks never fail, and each new try makes them look as if they had just become due."""
+    name = counts.name
+    tasks = pluralize(counts.handed_back, "unfinished task")
+    return Finding(
+        "task_backlog",
+        "warning",
+        "task",
+        name,
+        f"{name} has {tasks} for which a worker couldn't start a child process",
+        f"`microos task list {name}` names the worker and the error; once you have fixed that, "
+        "the tasks run by themselves",
+    )
 
 
 def _is_function_behind(counts: TaskCounts, snapshot: ClusterSnapshot) -> bool:

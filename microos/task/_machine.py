@@ -501,7 +501,10 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._succeed(key, task, outcome)
             case "unstarted":
                 _undo_start(task)
-                task.error = outcome.error or task.error
+                if outcome.error:
+                    task.error = outcome.error
+                    task.traceback = outcome.traceback or task.traceback
+                    task.was_handed_back = True
                 self._wait_again(key, task, outcome)
             case "expired":
                 _undo_start(task)
@@ -521,6 +524,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Charge an attempt to the budget for its kind, and fail the task if that is used up."""
         task.error = outcome.error
         task.traceback = outcome.traceback or task.traceback
+        task.was_handed_back = False
         if outcome.kind == "crashed":
             task.crashes += 1
             task.is_isolated = task.crashes >= ISOLATE_AFTER and not function.uses_process

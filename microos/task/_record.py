@@ -246,6 +246,9 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     is_held: bool = False
     """Whether the function rejected the arguments. Such a task never ran, so it doesn't expire."""
 
+    was_handed_back: bool = False
+    """Whether a worker has failed to start a child process for the next attempt."""
+
     @property
     def runnable_since(self) -> float:
         return self.due or self.enqueued

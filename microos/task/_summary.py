@@ -25,6 +25,8 @@ class TaskCounts(msgspec.Struct):
     """How many of the running tasks have exceeded their timeout, but can't be stopped."""
     queued_since: float = 0.0
     """The Unix time since which the oldest queued task could have run, or 0 if there is none."""
+    handed_back: int = 0
+    """How many of the unfinished tasks went to a worker that couldn't start a child process."""
 
 
 class ScheduleStatus(msgspec.Struct):

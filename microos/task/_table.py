@@ -99,7 +99,7 @@ class TaskTable:
         self._completed_size = 0
         """The part of `size` that belongs to tasks that have succeeded or been cancelled."""
         self.counts: Counter[tuple[str, str]] = Counter()
-        """The number of tasks by function and state, plus the states `held` and `overdue`."""
+        """The number of tasks by function and state, plus `held`, `overdue` and `handed_back`."""
         self.queues: dict[tuple[str, bool], Index] = {}
         """The queued tasks by function and by whether they are isolated, next to run first."""
         self.delayed_tasks: Index = SortedList()
@@ -293,6 +293,8 @@ class TaskTable:
             add_to(self.counts, (task.name, "held"), count)
         if task.is_overdue:
             add_to(self.counts, (task.name, "overdue"), count)
+        if task.was_handed_back and task.state not in FINISHED:
+            add_to(self.counts, (task.name, "handed_back"), count)
 
     def _entries(self, key: str, task: TaskRecord) -> Iterator[tuple[Index, bytes]]:
         """Yield the indexes in which a task belongs, each with the task's entry."""
