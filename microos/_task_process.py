@@ -28,7 +28,7 @@ from microos._base import limits, platform
 from microos._base.forks import close_in_children
 from microos._cluster.admission.credentials import FILE
 from microos._endpoints.remote import DECLARATION
-from microos._execution.current_node import lazy_substitutes
+from microos._execution.current_node import hosting_node, lazy_substitutes, unregister_node
 from microos._execution.portal.front_ends import AdapterFactory, front_ends_of, same_loop_adapter
 from microos._execution.portal.node_thread import NodeThread
 from microos._execution.portal.threads import ThreadBlock
@@ -192,8 +192,9 @@ class _TaskProcess:
 
     def _node_for_lazy(self) -> Any:
         """Return the node that stands in for the application's `blocking.lazy` node."""
-        if self._node is not None:
-            return front_ends_of(self._node).node_for_threads
+        node = self._node or hosting_node.get()  # Lifespan hooks run before `_node` is set.
+        if node is not None:
+            return front_ends_of(node).node_for_threads
         # The application is still being imported, so the node for its tasks can't exist yet.
         if self._early_client is None:
             known = self._setup.application.services
@@ -204,6 +205,9 @@ class _TaskProcess:
                 lambda node: front_ends_of(node).node_for_threads,
             )
             self._early_client = self._cleanup.enter_context(block)
+            # It stays open for the handles that the application has kept, and would otherwise make
+            # `current_node()` ambiguous in the threads that tasks start.
+            unregister_node(front_ends_of(self._early_client).node_for_application)
         return self._early_client
 
     async def _serve(

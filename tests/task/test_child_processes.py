@@ -223,6 +223,47 @@ def test_a_script_can_define_tasks_if_it_is_safe_to_import(
     assert expected in ended.stdout + ended.stderr
 
 
+LAZY_APPLICATION = """
+from concurrent.futures import ThreadPoolExecutor
+import microos.blocking
+
+service = microos.Service("app")
+node = microos.blocking.lazy(service, settings=microos.Settings.local())
+
+@service.lifespan
+def opened_by():
+    yield node.id
+
+@service.task(attempts=1)
+def count_nodes() -> int:
+    with ThreadPoolExecutor() as pool:
+        in_thread = pool.submit(microos.blocking.current_node).result()
+    return len({node.id, opened_by.get(), in_thread.id})
+"""
+
+
+def run_lazy_application(folder: Path, task: str, on_import: str = "") -> str:
+    """Run one task of `LAZY_APPLICATION`, and return all that was printed."""
+    (folder / "app.py").write_text(LAZY_APPLICATION + on_import, encoding="utf-8")
+    program = f"import app; print(app.node.tasks.enqueue(app.{task}).result(timeout={PATIENCE}))"
+    ended = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=2 * PATIENCE,
+    )
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
+
+
+@pytest.mark.parametrize("on_import", ["", "node.wait_ready()"], ids=["in a hook", "on import"])
+def test_a_child_has_one_current_node_however_early_it_uses_its_lazy_one(
+    tmp_path: Path, on_import: str
+) -> None:
+    assert run_lazy_application(tmp_path, "count_nodes", on_import) == "1\n"
+
+
 def test_a_child_that_cannot_start_costs_its_task_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
