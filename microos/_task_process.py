@@ -28,7 +28,12 @@ from microos._base import limits, platform
 from microos._base.forks import close_in_children
 from microos._cluster.admission.credentials import FILE
 from microos._endpoints.remote import DECLARATION
-from microos._execution.current_node import hosting_node, lazy_substitutes, unregister_node
+from microos._execution.current_node import (
+    hosting_node,
+    lazy_nodes,
+    lazy_substitutes,
+    unregister_node,
+)
 from microos._execution.portal.front_ends import AdapterFactory, front_ends_of, same_loop_adapter
 from microos._execution.portal.node_thread import NodeThread
 from microos._execution.portal.threads import ThreadBlock
@@ -156,6 +161,7 @@ class _TaskProcess:
         for service in application.services:
             lazy_substitutes[service.name] = self._node_for_lazy
         with self._cleanup:
+            self._cleanup.callback(_close_lazy_nodes)
             services = _import_services(application)
             middleware = pickle.loads(application.middleware)
             forward_logs(lambda data: self._parent.send(ChildLog(data)), self._setup.log_levels)
@@ -232,6 +238,12 @@ class _TaskProcess:
                 _flush_output()
                 memory = platform.resident_memory()
                 parent.send(ChildFinished(end.outcome, exception, end.retry_delay, memory))
+
+
+def _close_lazy_nodes() -> None:
+    """Stop the application's other nodes, which `_exit` would leave to look as if they crashed."""
+    for node in list(lazy_nodes):
+        node.close()
 
 
 def _flush_output() -> None:

@@ -239,6 +239,18 @@ def count_nodes() -> int:
     with ThreadPoolExecutor() as pool:
         in_thread = pool.submit(microos.blocking.current_node).result()
     return len({node.id, opened_by.get(), in_thread.id})
+
+audit = microos.Service("audit")
+other_node = microos.blocking.lazy(audit, settings=microos.Settings.local())
+
+@audit.lifespan
+def announce():
+    yield
+    print("the other node has stopped")
+
+@service.task(attempts=1)
+def use_other_node() -> None:
+    other_node.wait_ready()
 """
 
 
@@ -262,6 +274,10 @@ def test_a_child_has_one_current_node_however_early_it_uses_its_lazy_one(
     tmp_path: Path, on_import: str
 ) -> None:
     assert run_lazy_application(tmp_path, "count_nodes", on_import) == "1\n"
+
+
+def test_a_child_closes_the_lazy_nodes_that_its_tasks_have_opened(tmp_path: Path) -> None:
+    assert "the other node has stopped" in run_lazy_application(tmp_path, "use_other_node")
 
 
 def test_a_child_that_cannot_start_costs_its_task_nothing(
