@@ -180,11 +180,9 @@ class _TaskProcess:
         self, services: list[Service], middleware: list[Any]
     ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
         setup = self._setup
-        key_store: Callable[[], AbstractAsyncContextManager[Disk]] | None = None
+        disk: Disk = MemoryDisk().attach()
         if setup.credential is not None:
-            disk: Disk = MemoryDisk().attach()
             trio.run(write_small, disk, FILE, setup.credential)
-            key_store = partial(nullcontext[Disk], disk)
         return opener(
             services,
             (),
@@ -193,7 +191,7 @@ class _TaskProcess:
             None,
             True,
             member_dir=setup.credential_dir,
-            key_store=key_store,
+            key_store=None if setup.credential is None else lambda: nullcontext(disk),
         )
 
     def _node_for_lazy(self) -> Any:

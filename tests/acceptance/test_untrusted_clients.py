@@ -120,6 +120,7 @@ def test_a_client_leaves_dies_and_returns_with_its_machines_credential() -> None
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_client_outlives_a_lost_quorum_and_the_member_that_admitted_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)

@@ -83,6 +83,7 @@ def test_a_failed_task_is_reported_until_it_has_been_dealt_with() -> None:
     run_cluster(scenario, 3, services=on_machine(0, [service]))
 
 
+@pytest.mark.slow
 def test_a_function_that_has_used_up_its_share_is_reported_and_stops_no_schedule() -> None:
     service = Service("mailer")
 

@@ -827,6 +827,7 @@ STEPS = st.lists(
 
 @given(STEPS)
 @settings(max_examples=50)
+@pytest.mark.slow
 def test_finished_and_cancelled_operations_leave_no_state(
     steps: list[tuple[str, int]],
 ) -> None:

@@ -20,10 +20,14 @@ import microos
 import microos.aio
 from microos import RemoteError, Service, Settings, SettingsError, blocking, testing
 from microos._base import limits, platform
+from microos._execution.current_node import lazy_nodes
 from tests.proc.processes import Processes, eventually
 from tests.task import jobs
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+# Only the children use this node. Here, `current_node()` would open it in unrelated tests.
+del lazy_nodes[jobs.node]
 
 PATIENCE = 60.0
 ROOT = Path(__file__).parents[2]

@@ -220,9 +220,9 @@ def test_a_rate_limit_survives_the_replacement_of_the_only_worker(driver: Driver
 
     driver.lose(1)
     driver.register(2, function)
-    assert driver["second"].state == "queued"
+    assert driver.running(2) == []
     driver.advance(61.0)
-    assert driver["second"].state == "running"
+    assert driver.running(2) == ["second"]
 
 
 def test_a_higher_rate_applies_as_soon_as_it_is_deployed(driver: Driver) -> None:

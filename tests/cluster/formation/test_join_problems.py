@@ -170,6 +170,7 @@ def test_a_node_whose_seed_has_accepted_its_connection_does_not_consider_itself_
     run_cluster(scenario, 2, seed=1, seeds=1, first=1)
 
 
+@pytest.mark.slow
 def test_a_seed_is_not_reported_while_the_first_dial_is_in_progress() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
