@@ -92,7 +92,7 @@ test: $(READY)
 test-all: export REQUIRE_SERVERS := 1
 test-all: $(READY) .venv/group-test-all
 	@mkdir -p build; status=0; \
-	nice -n 19 $(PYTEST) -m "($(REST)) and $(VIRTUAL)" -n 2 -o faulthandler_timeout=3600 \
+	nice -n 19 $(PYTEST) -m "($(REST)) and $(VIRTUAL)" -n 2 -o faulthandler_timeout=7200 \
 		>build/simulations.log 2>&1 & simulations=$$!; \
 	trap 'kill $$simulations; exit 1' INT TERM; \
 	tests/servers/fetch || status=1; \

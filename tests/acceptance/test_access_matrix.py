@@ -531,6 +531,9 @@ OPEN_ENDPOINTS = {
         microos.auth.report microos.history.store microos.metrics.checkpoint microos.traces.keep
         microos.events.report
     """,
+    "it serves only the worker that owns the session; see test_tasks.py": (
+        "microos.task.assignments"
+    ),
     "it shares its handler with microos.kv.relay": "microos.kv.forward",
     "every node needs it": """
         microos.barrier microos.health microos.members microos.ping microos.probe microos.vacancy

@@ -305,6 +305,7 @@ audit
 task list
 task list mailer.send --state failed
 task schedules
+task bulk retry mailer.send failed --yes
 keygen
 backup {file}
 """
@@ -319,7 +320,7 @@ WITH_OWN_TESTS = {
     *("unlock", "forget service", "forget node"),  # These need a stuck lock or an outage.
     # These need failed events.
     *(f"event {name}" for name in ("failing", "dead-letters", "skip", "discard")),
-    *("task show", "task cancel", "task retry"),  # These need a task.
+    *("task show", "task cancel", "task retry", "task delete"),  # These need a task.
     "kv move",  # Needs an external engine.
     "event delete-group",  # Needs a group without consumers.
     *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
