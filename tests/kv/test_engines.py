@@ -210,7 +210,11 @@ async def test_a_full_redis_neither_stalls_a_cached_function_nor_gets_retried() 
 async def test_a_backup_is_not_taken_for_a_replica() -> None:
     with running_cache("redis", "--repl-diskless-sync-delay", "600") as server:
         with connect(server.url) as redis, connect(server.url) as backup:
-            backup.connection_pool.get_connection().send_command("SYNC")
+            connection = backup.connection_pool.get_connection()
+            # As `redis-cli --rdb` does. Only then does the delay hold the transfer back.
+            connection.send_command("REPLCONF", "capa", "eof")
+            connection.read_response()
+            connection.send_command("SYNC")
             await until(lambda: redis.info()["connected_slaves"] == 1)
             async with opened({"backend": server.url}) as node:
                 await node.kv.bucket("stock", durable=True).put("book", 1)
