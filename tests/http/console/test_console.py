@@ -155,7 +155,8 @@ def opened(browser: Browser, url: str, *expected_errors: str) -> Iterator[Page]:
 def show(page: Page, view: str) -> None:
     """Open a view and wait for its data to load."""
     page.evaluate("view => { location.hash = '#/' + view }", view)
-    title = view.partition("/")[2] or view.partition("?")[0].capitalize()
+    path = view.partition("?")[0]
+    title = path.partition("/")[2] or path.capitalize()
     expect(page.locator("h1 > .truncate")).to_have_text(title.replace("Locks", "Locks and leaders"))
     expect(page.locator(".responses b")).to_have_text(re.compile("respond|Read from"))
     expect(page.locator("main .skeleton")).to_have_count(0)
