@@ -123,7 +123,7 @@ def write_at(descriptor: int, buffers: Sequence[memoryview], offset: int) -> int
 def _create_memory_file() -> int | None:
     """Return the descriptor of a new file that exists only in memory, if the system has those."""
     if hasattr(os, "memfd_create"):
-        return os.memfd_create("microos")
+        return int(os.memfd_create("microos"))  # macOS's type stubs don't know the result's type.
     # A Python that was built for old C libraries, like conda-forge's, lacks the wrapper.
     with suppress(ImportError, AttributeError, OSError):
         import ctypes  # Keeps the command line fast.
