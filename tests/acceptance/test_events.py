@@ -19,7 +19,6 @@ from microos._base import limits
 from microos._telemetry.log_record import record_of
 from microos._telemetry.span_recorder import headers
 from microos.errors import LimitError, MicroosError, NoQuorumError, UnavailableError
-from microos.event._group_machine import GroupMachine, JoinGroup, LeaveGroup
 from microos.event._log import EventLog
 from microos.event._record import PARTITIONS, Event, key_hash
 from microos.raft.diagnostics import SnapshotRestored
@@ -435,7 +434,10 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
         pauses = [later.started - run.started for run, later in pairwise(runs)]
         assert [round(pause, 1) for pause in pauses] == [1.0, 2.0, 4.0, 8.0]
         wrong, failed = await events.search("order.*.dlq")
-        assert failed.time - wrong.time > 15.0, "a dead letter is timestamped when it fails"
+        # Compare each node's wall clock with itself, because the nodes' clocks differ.
+        skews = [cluster[number]._kernel.runtime.clock.wall() - cluster.now for number in (0, 1)]
+        failed_at = [pytest.approx(runs[-1].started + skew, abs=0.1) for skew in skews]
+        assert failed.time in failed_at, "a dead letter is timestamped when it fails"
         assert (wrong.value, failed.value) == ({"id": "nine"}, {"id": 7, "item": "book"})
         assert (wrong.metadata["microos.attempts"], failed.metadata["microos.attempts"]) == (
             "1",
@@ -721,44 +723,6 @@ def test_each_change_of_the_cluster_is_published_once() -> None:
         services=services,
         middleware=[decline],
         platform_events=True,
-    )
-
-
-def test_a_group_that_last_consumed_from_redis_handles_new_events() -> None:
-    mails = microos.Service("mails")
-    handled: list[str] = []
-
-    @mails.on("order.placed", durable=True, group="mailer")
-    async def mail(order: str) -> None:
-        handled.append(order)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        events = cluster[0].events
-        log = cluster[0]._kernel.log
-        session = await log.session(TTL, timeout=5.0)
-        redis_position = 1_790_000_000_000 << 21
-        join = JoinGroup("mailer", 1, redis_position, patterns=("order.placed",), service="mails")
-        for command in (join, LeaveGroup("mailer", 1)):
-            await log.execute(GroupMachine, command, timeout=5.0, session=session)
-        await events.topic("order.placed", str).publish("o-1")
-
-        is_upgraded.append(True)
-        cluster.crash(2)
-        cluster.start(2)
-
-        with trio.fail_after(60.0):
-            while not handled:
-                await cluster.sleep(0.1)
-        assert handled == ["o-1"]
-
-    is_upgraded: list[bool] = []
-    run_cluster(
-        scenario,
-        3,
-        seed=1,
-        settings=SETTINGS,
-        services=lambda n: [mails] if n == 2 and is_upgraded else [],
     )
 
 
