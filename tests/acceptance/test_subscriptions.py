@@ -304,7 +304,8 @@ def test_a_subscribers_own_delay_does_not_use_up_the_wait(
         await cluster.ready()
         publisher, subscriber = cluster.nodes
         await check_delivery(cluster, subscriber, publisher)
-        readers = [subscriber.subscribe("room") for _ in range(40)]
+        # Their updates take longer than `WAIT_MAX` in all, but stay well below `ENTRY_MAX`.
+        readers = [subscriber.subscribe("room") for _ in range(25)]
         started = cluster.now
         async with trio.open_nursery() as nursery:
             if delay == "long backlog":
