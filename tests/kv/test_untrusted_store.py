@@ -339,7 +339,7 @@ def test_a_write_whose_response_is_lost_is_neither_repeated_nor_misreported(oper
                     await (own.put("k", 1) if operation == "put" else own.incr("k"))
         assert await theirs.get("k") == 10
 
-    run(scenario)
+    run(scenario, seed=1)  # In some runs, the broken link also keeps the request from arriving.
 
 
 FAULTS: dict[str, Callable[[Cluster], object]] = {
