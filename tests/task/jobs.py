@@ -83,7 +83,9 @@ def hang_until(folder: str, attempt: int) -> int:
     task = microos.current_task()
     if task.attempt < attempt:
         task.report_progress(0.5, "hanging")
-        time.sleep(0.1)  # Lets the progress out.
+        # The progress can't leave this process once the GIL is held.
+        while node.tasks.get(task.id, hang_until).status(timeout=60.0).progress != 0.5:
+            time.sleep(0.05)
         ctypes.PyDLL(None).sleep(600)
     return task.attempt
 

@@ -187,7 +187,9 @@ def test_a_function_that_has_returned_is_not_run_again() -> None:
             with trio.CancelScope(shield=True):
                 await trio.sleep(2.0)
         wrong: Any = object()
-        return wrong if kind == "wrong type" else data * (2 if kind == "too large" else 1)
+        if kind == "too large":
+            return data * 2
+        return wrong if kind == "wrong type" else data
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
