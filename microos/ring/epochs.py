@@ -332,6 +332,7 @@ def is_valid_member(member: RingMember) -> bool:
         and 0 < member.boot < 1 << 64
         and 1 <= member.weight <= limits.RING_WEIGHT_MAX
         and len(member.zone.encode()) <= limits.LABEL_LENGTH
+        and len(member.host.encode()) <= limits.NAME_LENGTH
         and member.region in ("", region_of(member.zone))
         and 0 <= member.incarnation < 1 << 63
     )

@@ -14,9 +14,10 @@ replicas that move is close to that member's share: at most 1.3 times the theore
 clusters of up to 30 nodes.
 
 A slot's replicas are spread as evenly as possible across regions, then across the zones of each
-region, then across nodes. If no member satisfies both the load cap and the topology constraints,
-the topology constraints take precedence, because enforcing the cap would leave some replica sets
-spanning too few zones. A zone that doesn't belong to a region is treated as a separate region.
+region, then across the hosts of each zone, then across nodes. If no member satisfies both the load
+cap and the topology constraints, the topology constraints take precedence, because enforcing the
+cap would leave some replica sets spanning too few failure domains. A host that doesn't belong to a
+zone is treated as a separate zone, and a zone that doesn't belong to a region as a separate region.
 
 All arithmetic uses integers and exact fractions, because differences in floating-point rounding
 between C libraries could make nodes disagree about the owners.
@@ -24,7 +25,7 @@ between C libraries could make nodes disagree about the owners.
 The digest is an xxh3-64 hash. Its input starts with `SEED` (4 bytes, little-endian), the slot count
 (2 bytes), the replication factor (1 byte) and `CAP_PERCENT - 100` (1 byte). The members follow in
 node ID order, each encoded as its ID, weight (1 byte), zone name length (1 byte), zone name and, if
-it has one, region name.
+it has them, region name and host.
 
 Source: Thaler, Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998); Mirrokni,
 Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
@@ -36,7 +37,7 @@ import functools
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction
 from math import ceil
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from microos._base import limits
 from microos._base.hashing import xxh3
@@ -52,7 +53,10 @@ _CAP = Fraction(CAP_PERCENT, 100)
 K = TypeVar("K")
 
 TopologyPath = tuple[str, ...]
-"""A path in the topology tree: `(region,)`, `(region, zone)` or `(region, zone, node)`."""
+"""A path in the topology tree: a prefix of `(region, zone, host, node)`."""
+
+NODE_LEVEL = 4
+"""The length of a node's path. The shorter paths are failure domains."""
 
 PlacementTable = tuple[tuple[int, ...], ...]
 """For each slot, its owners in order of preference, as indexes into the sorted member list."""
@@ -112,7 +116,7 @@ def placement_table(
     members and 12 ms for 50.
 
     Args:
-        members: Distinct nodes in any order. Only their ID, weight, zone and region matter.
+        members: Distinct nodes in any order. Only their ID, weight and location matter.
         replicas: The replication factor, from 1 to `limits.RING_REPLICAS`.
         cache: Scores from earlier tables. They affect only the speed, never the result.
 
@@ -124,7 +128,7 @@ def placement_table(
     if not replicas:
         return ((),) * SLOTS
     cache = cache or PlacementCache()
-    arguments = replicas, [(m.node_id, m.weight, m.zone, m.region) for m in ordered]
+    arguments = replicas, [(m.node_id, m.weight, m.host, m.zone, m.region) for m in ordered]
     if cache.last[0] == arguments:
         return cache.last[1]
     score = cache.scores_for(ordered)
@@ -132,11 +136,7 @@ def placement_table(
     quota, per_slot_max = replica_quotas(ordered, replicas)
     replicas_cap = [ceil(quota[path] * _CAP) for path in paths]
     primaries_cap = [ceil(quota[path] / replicas * _CAP) for path in paths]
-    region, zone = [path[0] for path in paths], [path[1] for path in paths]
-    per_region, per_zone = (
-        [per_slot_max[path[:1]] for path in paths],
-        [per_slot_max[path[:2]] for path in paths],
-    )
+    domains = _domains_of(paths, per_slot_max)
     assigned = [0] * len(ordered)
     replica_sets: list[list[int]] = [[] for _ in range(SLOTS)]
 
@@ -151,25 +151,18 @@ def placement_table(
         cap = replicas_cap if rank else cap
         for slot in _slot_order():
             replica_set = replica_sets[slot]
-            in_region, in_zone = [region[i] for i in replica_set], [zone[i] for i in replica_set]
             for chosen in candidates[slot]:
                 if (
                     assigned[chosen] < cap[chosen]
                     and chosen not in replica_set
-                    and in_zone.count(zone[chosen]) < per_zone[chosen]
-                    and in_region.count(region[chosen]) < per_region[chosen]
+                    and not any(_crowding(domains[chosen], replica_set))
                 ):
                     break
             else:
-                *_, chosen = min(
-                    (
-                        in_region.count(region[i]) >= per_region[i],
-                        in_zone.count(zone[i]) >= per_zone[i],
-                        order,
-                        i,
-                    )
-                    for order, i in enumerate(candidates[slot])
-                    if i not in replica_set
+                # Ties go to the first candidate, which has the highest score.
+                chosen = min(
+                    (index for index in candidates[slot] if index not in replica_set),
+                    key=lambda index: _crowding(domains[index], replica_set),
                 )
             replica_set.append(chosen)
             assigned[chosen] += 1
@@ -177,36 +170,64 @@ def placement_table(
     return cache.last[1]
 
 
+class _FailureDomain(NamedTuple):
+    members: frozenset[int]
+    """Indexes into the sorted member list."""
+    per_slot_max: int
+
+
+def _domains_of(
+    paths: Sequence[TopologyPath], per_slot_max: Mapping[TopologyPath, int]
+) -> list[list[_FailureDomain]]:
+    """Return each member's region, zone and host, in that order."""
+    prefixes = [[path[:size] for size in range(1, NODE_LEVEL)] for path in paths]
+    members: dict[TopologyPath, list[int]] = {}
+    for index, own in enumerate(prefixes):
+        for prefix in own:
+            members.setdefault(prefix, []).append(index)
+    domains = {
+        prefix: _FailureDomain(frozenset(indexes), per_slot_max[prefix])
+        for prefix, indexes in members.items()
+    }
+    return [[domains[prefix] for prefix in own] for own in prefixes]
+
+
+def _crowding(domains: Sequence[_FailureDomain], replica_set: Sequence[int]) -> list[bool]:
+    """Return whether each of the domains already has its share of a slot's replicas."""
+    return [len(members.intersection(replica_set)) >= limit for members, limit in domains]
+
+
 def replica_quotas(
     members: Sequence[RingMember], replicas: int
 ) -> tuple[dict[TopologyPath, Fraction], dict[TopologyPath, int]]:
-    """Apportion all replicas by weight among the regions, then their zones, then their members.
+    """Apportion all replicas by weight at each level of the topology, from regions down to nodes.
 
     Args:
         members: At least `replicas` members.
         replicas: The replication factor, at least 1.
 
     Returns:
-        Two mappings keyed by region, zone and member: the ideal number of replicas overall, and the
-        maximum number of replicas of any one slot.
+        Two mappings keyed by path: the ideal number of replicas overall, and the maximum
+        number of replicas of any one slot.
     """
     quota: dict[TopologyPath, Fraction] = {(): Fraction(SLOTS * replicas)}
     per_slot_max: dict[TopologyPath, int] = {(): replicas}
-    for size in (1, 2, 3):
+    for size in range(1, NODE_LEVEL + 1):
         groups: dict[TopologyPath, dict[TopologyPath, int]] = {}
         for member in members:
             path = _path(member)[:size]
             weights = groups.setdefault(path[:-1], {})
             weights[path] = weights.get(path, 0) + member.weight
         for group, weights in groups.items():
-            each = 1 if size == 3 else -(-per_slot_max[group] // len(weights))
+            each = 1 if size == NODE_LEVEL else -(-per_slot_max[group] // len(weights))
             quota |= split_by_weight(weights, quota[group], Fraction(SLOTS * each))
             per_slot_max |= dict.fromkeys(weights, each)
     return quota, per_slot_max
 
 
 def _path(member: RingMember) -> TopologyPath:
-    return member.region or member.zone, member.zone, member.node_id
+    zone = member.zone or member.host
+    return member.region or zone, zone, member.host, member.node_id
 
 
 def split_by_weight(
@@ -237,7 +258,7 @@ def digest(members: Iterable[RingMember], replicas: int) -> int:
     for member in sorted(members, key=lambda member: member.node_id):
         zone = member.zone.encode()
         parts += (member.node_id.encode(), bytes((member.weight, len(zone))), zone)
-        parts.append(member.region.encode())
+        parts += (member.region.encode(), member.host.encode())
     return xxh3(b"".join(parts))
 
 

@@ -322,7 +322,7 @@ class RingPlanner:
                 incarnation = before.incarnation
             region = region_of(view.zone) if "/" in view.zone else ""
             member = RingMember(
-                view.node_id, view.boot, view.weight, view.zone, incarnation, region
+                view.node_id, view.boot, view.weight, view.zone, incarnation, region, view.host
             )
             if (
                 view.participate

@@ -30,6 +30,7 @@ class RingMemberView(msgspec.Struct, frozen=True):
     """The number of entries the node had copied into new replicas at its last progress report."""
     is_full: bool = False
     """Whether the node has run out of memory while filling its replicas."""
+    host: str = ""
 
 
 class RingMemberTable(msgspec.Struct, frozen=True):

@@ -54,6 +54,8 @@ class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A gossip incarnation number of this boot, used to determine which of two boots is newer."""
     region: str = ""
     """The region part of the zone name, or an empty string if it has none."""
+    host: str = ""
+    """The IP address that the node advertises, which identifies its machine."""
 
     @property
     def owner(self) -> ReplicaOwner:

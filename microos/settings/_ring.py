@@ -32,10 +32,10 @@ class RingSettings(Section, frozen=True, kw_only=True):
     """
 
     zone: str = ""
-    """This node's failure domain, such as a rack, host or availability zone. Voters are spread
-    across zones, as are the replicas of each key. A name like `eu/a` denotes a zone in the region
-    `eu`. Replicas and voters are spread across regions first, and calls are routed to another
-    region only if the local region has no available instance.
+    """This node's failure domain, such as a rack or availability zone. Voters are spread
+    across zones and then across machines, as are the replicas of each key. A name like `eu/a`
+    denotes a zone in the region `eu`. Replicas and voters are spread across regions first, and
+    calls are routed to another region only if the local region has no available instance.
     """
 
     batch_window: PresetOnly[Seconds] = 1.0

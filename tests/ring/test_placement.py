@@ -112,7 +112,7 @@ def test_tables_without_regions_are_those_of_earlier_versions() -> None:
 def test_quota_is_at_most_one_replica_of_each_slot() -> None:
     quota, _ = replica_quotas(members("abcde", weights="11124"), 3)
 
-    found = [quota["", "", name] for name in "abcde"]
+    found = [quota["", "", "", name] for name in "abcde"]
     assert found == [Fraction(4096, 10)] * 3 + [Fraction(8192, 10), Fraction(1024)]
 
 
@@ -230,6 +230,19 @@ def test_rows_contain_each_owner_once_and_spread_zones_as_far_as_possible(
         assert tight or max(in_zone.values()) <= most
 
 
+@given(st.lists(st.integers(1, 4), min_size=3, max_size=5), st.sampled_from(["", "rack", "eu/a"]))
+@settings(max_examples=20, deadline=None)
+def test_no_host_has_two_replicas_of_a_slot(workers: list[int], zone: str) -> None:
+    of = [
+        RingMember(NodeId(f"{host}.{worker}"), BootId(1), zone=zone, host=f"10.0.0.{host}")
+        for host, count in enumerate(workers)
+        for worker in range(count)
+    ]
+
+    for row in placement_table(of, 3):
+        assert len({of[index].host for index in row}) == 3
+
+
 def in_regions(*zones: str) -> list[RingMember]:
     """Return members whose ID order is unrelated to their zones."""
     return [
@@ -288,11 +301,12 @@ def test_digest_covers_everything_that_changes_the_table() -> None:
     zoned = [*plain[:2], RingMember(NodeId("c"), BootId(1), zone="x")]
     opaque = [*plain[:2], RingMember(NodeId("c"), BootId(1), zone="x/1")]
     regional = [*plain[:2], RingMember(NodeId("c"), BootId(1), zone="x/1", region="x")]
+    hosted = [*plain[:2], RingMember(NodeId("c"), BootId(1), host="10.0.0.1")]
     restarted = [*plain[:2], RingMember(NodeId("c"), BootId(2))]
 
     assert digest(restarted, 3) == digest(plain, 3)
-    different = (plain, heavy, zoned, opaque, regional, plain[:2])
-    assert len({digest(of, 3) for of in different} | {digest(plain, 2)}) == 7
+    different = (plain, heavy, zoned, opaque, regional, hosted, plain[:2])
+    assert len({digest(of, 3) for of in different} | {digest(plain, 2)}) == 8
 
 
 def test_digest_has_the_documented_format() -> None:

@@ -232,6 +232,7 @@ class RingMembership:
                     max(names[member.name], addresses[member.address]),
                     advert.entries_filled,
                     advert.is_full,
+                    member.address.host,
                 )
             )
         return tuple(views)

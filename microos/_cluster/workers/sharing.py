@@ -59,9 +59,8 @@ class DirectorySharing:
     def __init__(
         self, siblings: SiblingRegistry, settings: Settings, run_member: RunMember
     ) -> None:
-        if siblings.parent is not None and settings.seeds and not settings.ring.zone:
-            # Workers on the same host share a failure domain, so treat each host as a zone to
-            # spread replicas across hosts.
+        if settings.seeds and not settings.ring.zone:
+            # Calls prefer their own zone, so this keeps them among the workers of one machine.
             host = parse_port_range(settings.advertise or settings.bind).host
             settings = settings.replace(ring={"zone": host})
         self.member_settings = settings
