@@ -444,7 +444,7 @@ async def _run_member(
     observe: Callable[[str, object], None],
     role: str,
     settings: Settings,
-    disk: SystemDisk,
+    disk: Disk,
     body: Callable[[Kernel], Awaitable[None]],
 ) -> None:
     """Run a shared directory's member node alongside this process's node until `body` returns."""

@@ -8,7 +8,7 @@ To the cluster, a takeover is an ordinary restart of that member, so the applica
 never changes its identity or role. Only the holder of the directory's lock can create a cluster,
 so workers that start simultaneously can never create separate clusters.
 
-`siblings.py` implements the underlying files and locks.
+The simulator runs this module too, so files, locks and processes stay behind `registry.py`.
 """
 
 from __future__ import annotations
@@ -23,12 +23,8 @@ import trio
 from microos._base.types import Address, NodeId, is_loopback, parse_port_range
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
-from microos._cluster.workers.siblings import (
-    REPLACEMENT_STARTUP,
-    SiblingRegistry,
-    has_reached_request_limit,
-)
-from microos._storage.system import SystemDisk
+from microos._cluster.workers.registry import REPLACEMENT_STARTUP, WorkerRegistry
+from microos._storage.disk import Disk
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, ShutdownError, StorageError
 from microos.gossip.members import MemberState
@@ -45,7 +41,7 @@ RETRY_DELAY = 1.0
 REFRESH_INTERVAL = 0.2
 """The minimum number of seconds between reads of the worker registrations."""
 
-RunMember = Callable[[Settings, SystemDisk, Callable[[Kernel], Awaitable[None]]], Awaitable[None]]
+RunMember = Callable[[Settings, Disk, Callable[[Kernel], Awaitable[None]]], Awaitable[None]]
 
 
 class DirectorySharing:
@@ -56,9 +52,7 @@ class DirectorySharing:
         run_member: Runs a node without services on the given disk until the callback returns.
     """
 
-    def __init__(
-        self, siblings: SiblingRegistry, settings: Settings, run_member: RunMember
-    ) -> None:
+    def __init__(self, siblings: WorkerRegistry, settings: Settings, run_member: RunMember) -> None:
         if settings.seeds and not settings.ring.zone:
             # Calls prefer their own zone, so this keeps them among the workers of one machine.
             host = parse_port_range(settings.advertise or settings.bind).host
@@ -137,7 +131,7 @@ class DirectorySharing:
 
     async def _hold_directory(self, own: Kernel) -> None:
         try:
-            disk = await SystemDisk.acquire(self._siblings.directory)
+            disk = await self._siblings.acquire_directory()
         except StorageError as error:
             if error.reason == "locked":
                 return  # Another worker acquired the lock first.
@@ -225,7 +219,7 @@ class DirectorySharing:
         started_at = clock.now()
         # The application server only spawns a replacement after a worker has exited, so the last
         # remaining worker must not wait for one.
-        is_replaced = self._has_had_siblings and has_reached_request_limit()
+        is_replaced = self._has_had_siblings and siblings.is_being_recycled()
         with suppress(OSError):
             while own.readiness.is_ready:
                 waited = clock.now() - started_at

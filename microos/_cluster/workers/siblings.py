@@ -19,7 +19,7 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from itertools import count
 from pathlib import Path
@@ -30,7 +30,12 @@ import trio
 
 from microos._base import platform
 from microos._base.forks import close_in_children
-from microos._base.types import Address, NodeId
+from microos._cluster.workers.registry import (
+    REPLACEMENT_STARTUP,
+    Registrations,
+    WorkerRegistration,
+    WorkerRegistry,
+)
 from microos._net.local import private_directory
 from microos._security.keyring import parse_keys
 from microos._storage.system import LOCK, SystemDisk
@@ -42,59 +47,8 @@ T = TypeVar("T")
 
 SUBDIRECTORY = "workers"
 
-REPLACEMENT_STARTUP = 10.0
-"""Seconds that a stopping worker waits for an idle replacement to open its node.
-
-The wait must be bounded because a `blocking.lazy` node opens only on first use. Time that the
-replacement spends running or waiting for a CPU isn't counted, so slow imports on a busy host don't
-cause data loss.
-"""
-
 TEST_RUNNERS = ("django.test.runner", "nose2.plugins.mp", "unittest_parallel")
 """Test runner modules, whose child processes look like workers but must not share a cluster."""
-
-
-class WorkerRegistration(msgspec.Struct, frozen=True):
-    """The information that a process publishes to the other workers in its directory."""
-
-    pid: int
-    network: str
-    """Identifies the machine and the network namespace."""
-    cluster: str
-    secrets: tuple[str, ...]
-    """A digest of each cluster secret."""
-    services: tuple[str, ...]
-    node_id: NodeId = NodeId("")
-    """The ID of the process's own node."""
-    is_observer: bool = False
-    """Whether that node is an observer, as opposed to the directory's member."""
-    addresses: tuple[Address, ...] = ()
-    is_stopping: bool = False
-
-    def conflict(self, other: "WorkerRegistration") -> str:
-        """Return why `other` can't be a worker of the same application, or an empty string.
-
-        The two workers' secrets and services must overlap but needn't be identical, because old and
-        new workers run side by side while a deployment rotates a secret or adds a service.
-        """
-        if other.network != self.network:
-            return "that process runs on another machine or in another container"
-        if other.cluster != self.cluster:
-            return f"that process belongs to cluster {other.cluster!r}, not {self.cluster!r}"
-        if not _overlap(other.secrets, self.secrets):
-            return "that process uses a different cluster secret"
-        if not _overlap(other.services, self.services):
-            return (
-                f"that process runs a different application (services {list(other.services)}, "
-                f"expected {list(self.services)})"
-            )
-        if other.pid == self.pid:
-            return "this process has already opened a node in that directory"
-        return ""
-
-
-def _overlap(first: Sequence[str], second: Sequence[str]) -> bool:
-    return first == second or any(item in second for item in first)
 
 
 class _UninheritedFile:
@@ -119,17 +73,11 @@ class _UninheritedFile:
             os.close(number)
 
 
-class SiblingRegistry:
-    """This process's registration in a shared directory, and its view of the other registrations.
-
-    Args:
-        parent: The PID of the parent application server, or None if this process isn't a worker.
-    """
+class SiblingRegistry(WorkerRegistry):
+    """The registry of real processes, which keeps each registration in a locked file."""
 
     def __init__(self, directory: Path, own: WorkerRegistration, parent: int | None) -> None:
-        self.directory = directory
-        self.parent = parent
-        self._own = own
+        super().__init__(directory, own, parent)
         self._folder = directory / SUBDIRECTORY
         self._path = self._folder / f"{own.pid}-{os.urandom(8).hex()}"
         self._file: _UninheritedFile | None = None
@@ -223,70 +171,14 @@ class SiblingRegistry:
                 holder=str(other.pid),
             )
 
-    async def publish(
-        self, addresses: Sequence[Address], node_id: NodeId, *, is_observer: bool
-    ) -> None:
-        """Publish the addresses that this process's nodes listen on."""
-
-        def write() -> None:
-            with self._locked():
-                self._own = msgspec.structs.replace(
-                    self._own, addresses=tuple(addresses), node_id=node_id, is_observer=is_observer
-                )
-                self._write()
-
-        await _in_thread(write)
-
-    async def read(self) -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
-        """Return the live registrations, and the stale ones keyed by path (None if unreadable)."""
-
-        def read() -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
-            with self._locked():
-                return self._read()
-
-        return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
-
-    async def remove(self, path: Path) -> None:
-        """Remove a stale registration."""
-
-        def remove() -> None:
-            with self._locked():
-                path.unlink(missing_ok=True)
-
-        await trio.to_thread.run_sync(remove, abandon_on_cancel=True)
-
     def is_directory_free(self) -> bool:
-        """Return whether no process holds the directory. This doesn't touch the disk."""
         return self._lock is not None and not self._lock.is_locked()
 
-    def staying(self, live: Sequence[WorkerRegistration]) -> list[WorkerRegistration]:
-        """Return the other workers that aren't stopping."""
-        return [each for each in live if each.pid != self._own.pid and not each.is_stopping]
+    async def acquire_directory(self) -> SystemDisk:
+        return await SystemDisk.acquire(self.directory)
 
-    async def try_to_stop(self, able: Collection[NodeId], *, expects_replacement: bool) -> bool:
-        """Mark this worker as stopping and return True, or return False if it must keep waiting.
-
-        The check and the update are atomic, so when several workers stop concurrently, exactly one
-        of them sees itself as the last.
-
-        Args:
-            able: The nodes that are currently able to take over this worker's keys.
-            expects_replacement: Whether the server is expected to start more workers.
-        """
-
-        def decide() -> bool:
-            with self._locked():
-                live, ended = self._read()
-                staying = self.staying(live)
-                if not any(sibling.node_id in able for sibling in staying):
-                    known = {sibling.pid for sibling in (*live, *ended.values()) if sibling}
-                    if staying or expects_replacement or self._starting_workers() - known:
-                        return False
-                self._own = msgspec.structs.replace(self._own, is_stopping=True)
-                self._write()
-                return True
-
-        return await _in_thread(decide)
+    def is_being_recycled(self) -> bool:
+        return _has_reached_request_limit()
 
     async def close(self) -> None:
         """Unregister this process. The last worker also removes a temporary directory."""
@@ -302,6 +194,15 @@ class SiblingRegistry:
 
         await _in_thread(close)
         _claims.pop(self.directory, None)
+
+    async def _atomically(self, function: Callable[[], T], *, may_abandon: bool = False) -> T:
+        def call() -> T:
+            with self._locked():
+                return function()
+
+        if may_abandon:
+            return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
+        return await _in_thread(call)
 
     # The methods below block, so they run in a worker thread.
 
@@ -349,7 +250,7 @@ class SiblingRegistry:
             with closing(_UninheritedFile(self._folder)) as folder:
                 platform.sync_file(folder.number)
 
-    def _read(self) -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
+    def _read(self) -> Registrations:
         live: list[WorkerRegistration] = []
         ended: dict[Path, WorkerRegistration | None] = {}
         for path in sorted(self._folder.iterdir()):
@@ -364,8 +265,10 @@ class SiblingRegistry:
                 ended[path] = found
         return live, ended
 
+    def _remove(self, path: Path) -> None:
+        path.unlink(missing_ok=True)
+
     def _starting_workers(self) -> set[int]:
-        """Return the PIDs of recently spawned sibling processes that may still be starting."""
         now = platform.process_clock()
         return {
             each.pid
@@ -424,7 +327,7 @@ def parent_server() -> int | None:
     return own.parent_pid if is_same_executable or "gunicorn.arbiter" in sys.modules else None
 
 
-def has_reached_request_limit() -> bool:
+def _has_reached_request_limit() -> bool:
     """Return whether the server is recycling this worker, and will therefore start another.
 
     Neither gunicorn nor uvicorn exposes this information to the application, so we inspect the
