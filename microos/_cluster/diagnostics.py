@@ -28,6 +28,6 @@ class DiskFull(msgspec.Struct, frozen=True):
 
 
 class DiskWritable(msgspec.Struct, frozen=True):
-    """A disk that was full has free space again."""
+    """A disk that was full or failing accepts writes again."""
 
     _logged_as = ("info", "disk_writable")

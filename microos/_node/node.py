@@ -467,7 +467,10 @@ class Node(NodeHandle):
             )
 
     async def wait_failed(self) -> str:
-        """Wait until a storage failure disables this node, and return the reason.
+        """Wait until this node can't continue without a restart, and return the reason.
+
+        That happens if its Raft log is deleted or damaged while in use, or if the cluster requires
+        a newer version of microos. A node rides out a full or failing disk by itself.
 
         Cancelling the wait has no side effects.
         """

@@ -16,8 +16,9 @@ batch. Deferring it also ensures that there is exactly one fsync per batch, whic
 detection (`records.py`) relies on.
 
 If a write or fsync is cancelled, or fails for any reason other than the full disk described above,
-the log is closed permanently (error reason `failed`). This is necessary because the state of the
-disk is then unknown and a second fsync could report success without writing the data.
+the log rejects all further writes (error reason `failed`). The state of the file is then unknown,
+and a second fsync could report success without writing the data. `repair` therefore never touches
+that file again, but copies the batches that are known to be durable to a new one.
 
 Source: Ongaro's dissertation, §3.8 (state that must be persisted before responding). The design of
 segments and batches is based on etcd's WAL and LevelDB's log.
@@ -56,6 +57,7 @@ from microos._storage.records import (
     decode_header,
     encode_batch,
     encode_header,
+    read_segment,
     salt_of,
 )
 from microos._storage.recovery import (
@@ -180,14 +182,14 @@ class WriteAheadLog:
         Raises:
             StorageError: With reason `full` if the disk is full. Some of the batches may have been
                 written, but it is safe to retry all of them later. Batches that contain only a hard
-                state are still accepted. With reason `failed`, the WAL is permanently unusable.
+                state are still accepted. With reason `failed`, call `repair` before retrying.
         """
         try:
             self._lock.acquire_nowait()
         except trio.WouldBlock:  # Avoid `acquire` when uncontended, because it always yields.
             await self._lock.acquire()
         try:
-            with self._fail_permanently():
+            with self._fail_until_repaired():
                 for group in _groups(batches):
                     await self._write(group)
         finally:
@@ -198,10 +200,10 @@ class WriteAheadLog:
 
         Raises:
             StorageError: With reason `full` if the disk is full, in which case nothing has changed,
-                or `failed` if the WAL is permanently unusable.
+                or `failed` if the WAL needs a `repair`.
         """
         async with self._lock:
-            with self._fail_permanently():
+            with self._fail_until_repaired():
                 if self._mark is None or mark.index > self._mark.index:
                     await self._append([WalRecord(RecordKind.MARK, encode(mark))], small=True)
                     self._mark = mark
@@ -212,11 +214,26 @@ class WriteAheadLog:
                     await self._disk.sync()
                     del self._highest[sequence]
 
+    async def repair(self) -> None:
+        """Make a failed log usable again, by discarding whatever it hasn't reported as durable.
+
+        Raises:
+            CorruptionError: If durable batches are missing or damaged, which can't be repaired.
+            StorageError: If the disk is still failing, or full. It is safe to try again.
+        """
+        async with self._lock:
+            if self._failed and self._file is not None:
+                with wrap_os_errors("the Raft log"):
+                    await self._forget_unused_segments()
+                    await self._copy_segment()
+                self._hard_state = self._written
+                self._failed = ""
+
     async def close(self) -> None:
         """Flush the pending commit index, if possible, and close the WAL. The disk stays open."""
         async with self._lock:
             if self._file is not None and not self._failed and self._hard_state != self._written:
-                with suppress(StorageError), self._fail_permanently():
+                with suppress(StorageError), self._fail_until_repaired():
                     await self._append([], small=True)
             self._failed = self._failed or "it was closed"
             await self._close_file()
@@ -320,12 +337,11 @@ class WriteAheadLog:
         return [s for s, _ in takewhile(lambda item: item[1] <= mark.index, older)]
 
     @contextmanager
-    def _fail_permanently(self) -> Iterator[None]:
+    def _fail_until_repaired(self) -> Iterator[None]:
         """Mark the WAL as failed if the block raises any error other than a full disk."""
         if self._failed:
             raise StorageError(
-                f"the write-ahead log is closed because of an earlier error: {self._failed}; "
-                "restart the node",
+                f"the write-ahead log is closed because of an earlier error: {self._failed}",
                 reason="failed",
             )
         try:
@@ -335,16 +351,46 @@ class WriteAheadLog:
                 self._failed = str(error)
             raise
         except OSError as error:
-            # Even ENOSPC is fatal here. The segment was preallocated, so the error is unexpected
+            # Even ENOSPC is a failure. The segment was preallocated, so the error is unexpected
             # and leaves the file in an unknown state.
             self._failed = f"disk I/O error: {error.strerror or error}"
             raise StorageError(
-                f"{self._failed}; unsynced writes may be lost; restart the node",
+                f"{self._failed}; the write was not acknowledged",
                 reason="failed",
             ) from error
         except BaseException:
             self._failed = "a write was interrupted"
             raise
+
+    # Repairing.
+
+    async def _forget_unused_segments(self) -> None:
+        """Undo a roll that failed, and finish the removals of a compaction that did."""
+        names = await self._disk.names()
+        following = segment_name(self._sequence + 1)
+        if following in names:
+            await self._disk.remove(following)
+        # The copy has no seal, so the next segment must be gone before the copy takes effect.
+        await self._disk.sync()
+        covered = self._covered(self._mark) if self._mark else []
+        for sequence in list(self._highest):
+            if segment_name(sequence) in names:
+                continue
+            if sequence not in covered:
+                raise CorruptionError(f"{segment_name(sequence)} was deleted while it was in use")
+            del self._highest[sequence]
+
+    async def _copy_segment(self) -> None:
+        """Replace the current segment with a copy of its durable batches."""
+        name = segment_name(self._sequence)
+        durable = await read_file(self._disk, name, self._offset)
+        if decode_header(durable) is None or read_segment(durable, self._salt).end != self._offset:
+            raise CorruptionError(f"{name} has lost data that had been written to it")
+        copy = await write_temporary(self._disk, name, [durable], self._size)
+        await self._close_file()
+        self._file = copy
+        await self._disk.rename(name + TEMPORARY_SUFFIX, name)
+        await self._disk.sync()
 
     # Opening.
 

@@ -353,7 +353,7 @@ def _disk_remedy(node: NodeSnapshot) -> str:
     free, needed = _disk_usage(node)
     if node.advert.writable or free <= needed:
         return f"free disk space on {node.name}"
-    return f"repair the disk on {node.name} and restart the node"
+    return f"repair the disk on {node.name}; the node then resumes by itself"
 
 
 def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:

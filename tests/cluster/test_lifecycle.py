@@ -294,35 +294,29 @@ def test_a_full_disk_rejects_writes_keeps_reading_and_recovers() -> None:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_failed_fsync_stops_one_member_and_the_others_continue(leads: bool) -> None:
+def test_a_member_whose_disk_fails_rejects_writes_and_resumes_by_itself(leads: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         victim = cluster.leader() if leads else (cluster.leader() + 1) % 3
         other = (victim + 1) % 3
-        failed: list[str] = []
 
-        async def wait_failed() -> None:
-            failed.append(await cluster[victim].wait_failed())
-
-        cluster.start_soon(wait_failed)
         cluster.disk(victim, broken=True)
         await cluster[other].config.set("ledger", 1, timeout=20.0)
-        await cluster.wait_until(lambda: bool(failed), 5.0, "the problem is reported")
+        await cluster.sleep(10.0)
 
         (diagnostic,) = [n for n in cluster.notes if is_logged(n.what, "node.storage_failed")]
         assert diagnostic.node == victim
-        assert "input/output error" in failed[0]
         found = cluster[victim].statistics()
         assert (found.storage, found.ready) == ("failed", False)
-        with pytest.raises(UnavailableError) as rejected:
+        with pytest.raises(UnavailableError, match="input/output error") as rejected:
             await cluster[victim].config.set("ledger", 2, timeout=2.0)
         assert rejected.value.reason == "storage"
         await cluster[other].config.set("ledger", 3, timeout=20.0)
+
         cluster.disk(victim, broken=False)
-        cluster.crash(victim)
-        cluster.restart(victim)
-        await cluster.ready()
+        await cluster.wait_until(lambda: cluster[victim].statistics().ready, 2.0, "it resumes")
         assert (await cluster[victim].config.read_latest("ledger")).value == 3
+        await cluster[victim].config.set("ledger", 4)
 
     run_cluster(scenario, 3, seed=9)
 

@@ -233,7 +233,10 @@ def test_the_placement_of_voters_is_checked() -> None:
 
 @pytest.mark.parametrize(
     ("free", "advice"),
-    [(0.0, "free disk space on b"), (9 * GIB, "repair the disk on b and restart the node")],
+    [
+        (0.0, "free disk space on b"),
+        (9 * GIB, "repair the disk on b; the node then resumes by itself"),
+    ],
 )
 def test_a_voter_that_cannot_write_is_not_told_to_start(free: float, advice: str) -> None:
     usage = replace(USAGE, disk_free=free, reason="input/output error")

@@ -466,7 +466,7 @@ def departing_leaders(number: int) -> Outcome:
 
 
 def failing_fsync(number: int) -> Outcome:
-    """Make fsync fail occasionally. Each failure must terminate the member, which restarts."""
+    """Make fsync fail occasionally. The member repairs its log, and loses power soon after."""
     config, _ = draw(number, 3, 18, "cores")
     config = msgspec.structs.replace(
         _without_random_faults(config, timeout=0.2),

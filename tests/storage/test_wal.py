@@ -322,7 +322,7 @@ async def test_too_many_open_files_are_temporary() -> None:
     assert caught.value.reason == "full"
 
 
-async def test_enospc_in_allocated_space_is_permanent() -> None:
+async def test_enospc_in_allocated_space_is_a_failure() -> None:
     memory_disk = MemoryDisk()
     wal, _ = await opened(memory_disk.attach())
     FailingOperations(memory_disk).errors = {"write": errno.ENOSPC}
@@ -393,6 +393,61 @@ async def test_state_recovered_after_a_failed_sync_is_durable(seed: int, operati
     disk = memory_disk.attach()
     _, durable = await opened(disk)
     await assert_legal(disk, durable, [state])
+
+
+@pytest.mark.prop
+@pytest.mark.seeds(40)
+async def test_a_repaired_log_loses_nothing_whichever_operations_fail(seed: int) -> None:
+    generator = random.Random(seed)
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
+    wal, _ = await opened(disk)
+    legal = [State()]
+    failures_left = 1 + generator.randrange(40)
+
+    async def fail(operation: str, name: str) -> None:
+        nonlocal failures_left
+        if generator.random() < 0.1:
+            failures_left -= 1
+            raise OSError(errno.EIO, "bad sector")
+
+    memory_disk.before = fail
+    for step in history(generator, 150):
+        legal.append(state_after(legal[0], step))
+        while failures_left > 0 and len(legal) > 1:
+            with suppress(StorageError, OSError):
+                await wal.repair()
+                await perform(wal, disk, step)
+                del legal[0]
+        if failures_left <= 0:
+            break  # The power fails right after an error, which may have interrupted a repair.
+
+    memory_disk.before = None
+    memory_disk.crash(generator)
+    disk = memory_disk.attach()
+    _, durable = await opened(disk)
+    await assert_legal(disk, durable, legal)
+
+
+@pytest.mark.parametrize("damage", ["deleted", "overwritten"])
+async def test_a_log_that_has_lost_durable_batches_is_beyond_repair(damage: str) -> None:
+    memory_disk = MemoryDisk()
+    disk = memory_disk.attach()
+    wal, _ = await opened(disk)
+    await wal.write([persist(entry(1, 1), term=1)])
+    hook = FailingOperations(memory_disk)
+    hook.errors = {"sync": errno.EIO}
+    with pytest.raises(StorageError):
+        await wal.write([persist(entry(1, 2), term=1)])
+    hook.errors = {}
+
+    if damage == "deleted":
+        await disk.remove(segment_name(1))
+    else:
+        corrupt(memory_disk, segment_name(1), 70, 0xAA)
+
+    with pytest.raises(CorruptionError):
+        await wal.repair()
 
 
 @pytest.mark.seeds(8)

@@ -1,7 +1,7 @@
 """Persists the Raft log, which `snapshots.py` compacts.
 
-If the disk is full, writes are paused until space is available. Any other error stops this member,
-because a failed fsync must never be retried.
+If the disk is full or failing, the batches stay queued and the member acknowledges nothing until
+they have been written. It stops for good only if data that it has acknowledged is gone.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from microos._cluster.consensus.disk.disk_retry import RETRY_DELAY
 from microos._cluster.consensus.disk.snapshots import RaftSnapshots
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
+from microos._storage.files import CorruptionError
 from microos._storage.wal import WriteAheadLog
+from microos._telemetry.log_record import log_event
 from microos.errors import LimitError, StorageError, UnavailableError
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
@@ -26,7 +28,7 @@ LATENCY_SAMPLES, LATENCY_WINDOW = 5, 30.0
 """The disk's latency is the median of this many writes, if they are this recent, in seconds."""
 
 StorageStatus = Literal["ok", "full", "failed"]
-"""While `full`, writes are rejected and reads may be stale. Once `failed`, this member stops."""
+"""Unless it is `ok`, writes are rejected and reads may be stale."""
 
 
 class RaftStorage:
@@ -50,7 +52,10 @@ class RaftStorage:
     ) -> None:
         self._clock = runtime.clock
         self._settings = settings
+        self._observe = runtime.observe
         self._wal = wal
+        self._failures = 0
+        """How many writes in a row have failed, other than for lack of space."""
         self._on_status = on_status
         self._writing: list[PersistBatch] = []
         self._writing_since: float | None = None
@@ -61,13 +66,19 @@ class RaftStorage:
         self.status: StorageStatus = "ok"
         self.failure = ""
         """Why `status` isn't `ok`."""
+        self.is_stopped = False
+        """Whether this member has given up, so that `status` stays `failed` until a restart."""
 
     def set_status(self, status: StorageStatus, failure: str = "") -> None:
-        if self.status != "failed":
+        if not self.is_stopped:
             self.failure = failure
             if self.status != status:
                 self.status = status
                 self._on_status(status)
+
+    def stop(self, reason: str) -> None:
+        self.set_status("failed", reason)
+        self.is_stopped = True
 
     async def close(self) -> None:
         await self._wal.close()
@@ -95,40 +106,50 @@ class RaftStorage:
             )
         if self.status == "failed":
             raise UnavailableError(
-                "this node left the Raft group after a storage failure; repair the disk and "
-                "restart the node",
-                reason="storage",
+                f"this node is rejecting writes: {self.failure}", reason="storage"
             )
 
     async def write_queued(self) -> Sequence[PersistBatch]:
         """Write all queued batches with a single fsync, and return those that are now durable.
 
-        If the disk is full, the batches stay queued and this method returns after a delay.
+        If that fails, the batches stay queued and this method returns once it is time to retry.
 
         Raises:
-            StorageError, OSError: If the write failed, in which case the batches may have been
-                partially written. A failed fsync must never be retried, so don't call this method
-                again.
+            CorruptionError: If the log is beyond repair, so don't call this method again.
         """
         batches = self._writing = self.unwritten
         self.unwritten = []
         try:
+            if self._failures:
+                await self._wal.repair()
             for batch in batches:
                 if batch.snapshot is not None:
                     await self.snapshots.write_received(batch.snapshot)
             await self._write_log(batches)
+        except CorruptionError:
+            raise
         except StorageError as error:
-            if error.reason != "full":
-                raise
-            self.set_status("full", str(error))
             self._writing = []
             self.unwritten = batches + self.unwritten
-            self.snapshot_if_due()
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._pause_after(error)
             return ()
+        self._failures = 0
         self.set_status("ok")
         self._writing = []
         return batches
+
+    async def _pause_after(self, error: StorageError) -> None:
+        if error.reason == "full":
+            self.set_status("full", str(error))
+            self.snapshot_if_due()
+        else:
+            self._failures += 1
+            if self._failures == 1:
+                # Retry immediately, so that a single I/O error only delays the waiting commands.
+                log_event(self._observe, "error", "node.storage_failed", reason=str(error))
+                return
+            self.set_status("failed", f"{error}; repair the disk, and the node resumes by itself")
+        await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     async def _write_log(self, batches: Sequence[PersistBatch]) -> None:
         started = self._writing_since = self._clock.now()

@@ -242,7 +242,7 @@ class RaftDriver:
         disk. A batch therefore never has to wait for a task switch, either before or after its
         write.
         """
-        while self.storage.status != "failed":
+        while not self.storage.is_stopped:
             if self._is_turn_due:
                 self._take_turn()
                 if self._is_turn_due:  # A large backlog is applied over several iterations.
@@ -253,7 +253,7 @@ class RaftDriver:
                 self._is_writing = True
                 try:
                     await self.write_queued()
-                except (StorageError, OSError) as error:
+                except StorageError as error:
                     self._end(error)
                 self._is_writing = False
             elif self._announcements:
@@ -429,10 +429,10 @@ class RaftDriver:
         self._is_awake = False
 
     def _end(self, error: Exception) -> None:
-        """Stop this member permanently after a storage failure or an unsupported upgrade."""
+        """Stop this member permanently after damage to its log or an unsupported upgrade."""
         reason = str(error)
         if self._machines.cluster_version <= CLUSTER_VERSION:
-            reason = f"storage failure: {reason}; repair the disk and restart the node"
-        self.storage.set_status("failed", reason)
+            reason = f"storage failure: {reason}; check the disk, and restart the node"
+        self.storage.stop(reason)
         self.requests.wake_all()
         self._schedule_turn()

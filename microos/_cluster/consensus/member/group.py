@@ -268,7 +268,7 @@ class MemberGroup:
         parts.members.adverts.set_writable(storage == "ok")
         if storage == "full":
             parts.telemetry.emit("node", DiskFull(self.reason()))
-        # Storage failures are reported by `MemberRole` after the group's tasks have exited.
+        # Failures are logged where they happen.
         elif storage == "ok":
             parts.telemetry.emit("node", DiskWritable())
 

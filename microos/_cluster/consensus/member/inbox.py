@@ -73,7 +73,7 @@ class RaftInbox:
 
     def deliver(self, item: Event, sender: NodeId = LOCAL_SENDER) -> None:
         """Pass an event directly to the core if possible, scheduling a turn only if it's needed."""
-        if self._queue or self._storage.status == "failed":
+        if self._queue or self._storage.is_stopped:
             self.post(item, sender)
             return
         self._raft.receive(item, sender, self._clock.now())

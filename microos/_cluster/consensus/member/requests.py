@@ -141,7 +141,7 @@ class RaftRequests:
         done = trio.Event()
         read = PendingBarrier(done.set)
         self.request_read(read)
-        if self._storage.status == "failed":
+        if self._storage.is_stopped:
             done.set()  # No response would ever be delivered.
         try:
             with self._clock.timeout_at(deadline):
