@@ -1,8 +1,8 @@
 """The main program of a child process that runs `def` tasks (`task/_process_pool.py`).
 
 The child imports the application, and opens a client node with its parent's front end, middleware
-and lifespan hooks. That node announces no service and holds no lease. It runs the attempts that the
-parent sends, one at a time, until the parent closes the socket.
+and lifespan hooks. That node announces no service, and holds only the locks that tasks acquire. It
+runs the attempts that the parent sends, one at a time, until the parent closes the socket.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ import trio
 
 from microos._base import limits, platform
 from microos._base.forks import close_in_children
+from microos._base.types import BootId
 from microos._cluster.admission.credentials import FILE
 from microos._endpoints.remote import DECLARATION
 from microos._execution.current_node import (
@@ -73,6 +74,8 @@ def main() -> None:
     setup = parent.receive()
     if setup is None:
         return
+    if setup.registration is not None:
+        _hold_until_exit(setup.registration)
     try:
         _TaskProcess(parent, setup).run()
     except BaseException as error:  # This includes a `sys.exit` in the application's imports.
@@ -81,6 +84,18 @@ def main() -> None:
         parent.send(ChildFailed(problem, text[-limits.TRACEBACK_LENGTH :]))
         _exit(1)
     _exit(0)
+
+
+def _hold_until_exit(descriptor: int) -> None:
+    """Keep a descriptor from the processes that tasks start, which may outlive this one."""
+    os.set_inheritable(descriptor, False)
+    unclosed = [descriptor]
+
+    def close() -> None:
+        if unclosed:  # A fork of a fork may have reused the number.
+            os.close(unclosed.pop())
+
+    os.register_at_fork(after_in_child=close)
 
 
 def _exit(status: int) -> None:
@@ -154,6 +169,7 @@ class _TaskProcess:
         self._setup = setup
         self._node: Node | None = None
         self._early_client: Any = None
+        self._early_boots: list[BootId] = []
         self._cleanup = ExitStack()
 
     def run(self) -> None:
@@ -204,9 +220,13 @@ class _TaskProcess:
             known = self._setup.application.services
             services = [unannounced_service(each.name, each.version, (), ()) for each in known]
             manager = self._opener(services, [])(lambda portal, threads: threads)
+
+            def for_threads(node: Node) -> Any:
+                self._early_boots.append(features_of(node).kernel.local.boot)
+                return front_ends_of(node).node_for_threads
+
             block = ThreadBlock(
-                lambda entered, done: NodeThread(manager, entered, done),
-                lambda node: front_ends_of(node).node_for_threads,
+                lambda entered, done: NodeThread(manager, entered, done), for_threads
             )
             self._early_client = self._cleanup.enter_context(block)
             # It stays open for the handles that the application has kept, and would otherwise make
@@ -224,7 +244,7 @@ class _TaskProcess:
             self._node = node
             kernel = features_of(node).kernel
             functions = {each.endpoint.name: each for each in features_of(node).host.tasks()}
-            parent.send(ChildReady(node.id))
+            parent.send(ChildReady(node.id, (kernel.local.boot, *self._early_boots)))
             while True:
                 await trio.lowlevel.wait_readable(parent.socket)
                 assignment = parent.receive()

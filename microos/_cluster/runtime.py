@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
@@ -28,6 +28,9 @@ from microos._net.network import Network
 from microos._net.system import SystemNetwork
 from microos._security.user_credential import UserCredential
 from microos._storage.disk import Disk
+
+if TYPE_CHECKING:
+    from microos._cluster.workers.registry import WorkerRegistry  # Clients never load it.
 
 
 class Runtime(msgspec.Struct, frozen=True):
@@ -60,6 +63,8 @@ class Runtime(msgspec.Struct, frozen=True):
     """Whether to run an application's data path in the node's own loop, as the simulator does."""
     is_shared: bool = False
     """Whether a sibling worker takes over `disk` after this node exits, even without `data_dir`."""
+    workers: WorkerRegistry | None = None
+    """The workers that share a directory with this node's application, if there can be any."""
     is_worker: bool = False
     """Whether an application server may have started this process to replace a running one."""
     host_name: str = ""
@@ -77,6 +82,7 @@ def system(
     *,
     data_dir: Path | None = None,
     is_shared: bool = False,
+    workers: WorkerRegistry | None = None,
     is_worker: bool = False,
 ) -> Runtime:
     """Return a runtime backed by the operating system.
@@ -120,6 +126,7 @@ def system(
         counters=counters,
         work=trio.to_thread.run_sync,
         is_shared=is_shared,
+        workers=workers,
         is_worker=is_worker,
         host_name=os.uname().nodename,
         pid=os.getpid(),

@@ -293,11 +293,11 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
     services = request.services
     kernel: Kernel | None = None
 
-    def keep_in_use(disk: SystemDisk) -> None:
+    def keep_in_use(locked: SystemDisk | SiblingRegistry) -> None:
         # Application threads may still be running under a lease. Mark the data directory as in use,
-        # so that the next process to open it doesn't expire the sessions that back those leases.
+        # so that no other process closes the sessions that back those leases.
         if kernel is not None and not kernel.shutdown.leases.has_code_ended:
-            disk.keep_in_use()
+            locked.keep_in_use()
 
     async with AsyncExitStack() as stack:
         disk, siblings = await _enter_directory(
@@ -305,6 +305,8 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
         )
         if disk is not None:
             stack.callback(keep_in_use, disk)
+        if siblings is not None:
+            stack.callback(keep_in_use, siblings)
         is_extra_worker = siblings is not None and disk is None
 
         clock = SystemClock()
@@ -314,6 +316,7 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             request.observe,
             data_dir=request.credential_dir,
             is_shared=siblings is not None and disk is not None,
+            workers=siblings,
             is_worker=request.may_share and _is_worker_with_fixed_ports(settings),
         )
         known_peers = partial(_known_peers, runtime.disk, siblings)

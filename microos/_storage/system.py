@@ -309,7 +309,7 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
         raise _unusable(path, error) from error
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        fingerprint = _lock_fingerprint(lock)
+        fingerprint = lock_fingerprint(lock)
         _, _, last_fingerprint = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
         os.truncate(lock, 0)
         os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
@@ -340,7 +340,7 @@ def _is_unused(directory: int) -> bool:
     return True
 
 
-def _lock_fingerprint(lock: int) -> bytes:
+def lock_fingerprint(lock: int) -> bytes:
     """Return an identifier for this lock file that is unique until the next reboot.
 
     Acquiring the lock doesn't prove that the previous holder has exited, because that process may

@@ -270,16 +270,12 @@ class LostMembership(NamedTuple):
         """Release the partitions once the handlers have exited, unless the session has expired."""
         for activity in self.cancelled:
             await activity.wait_ended()
-        raft = kernel.log.group
-        info = None if raft is None else raft.machines.sessions().get(self.session.id)
-        # If the cluster has been replaced, the ID may now belong to an unrelated session.
-        is_own = info is not None and info.node_id == kernel.node_id
         state = groups.groups.get(self.leave.group)
-        if is_own and state and state.consumer((self.session.id, self.leave.consumer)) is not None:
-            with suppress(MicroosError):  # The session's expiry releases the partitions anyway.
-                await kernel.log.execute(
-                    GroupMachine, self.leave, timeout=TIMEOUT, session=self.session
-                )
+        if state and state.consumer((self.session.id, self.leave.consumer)) is not None:
+            leave = partial(
+                kernel.log.execute, GroupMachine, self.leave, timeout=TIMEOUT, session=self.session
+            )
+            await kernel.log.give_back(self.session, leave)
 
 
 class GroupConsumer:

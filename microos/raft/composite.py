@@ -37,7 +37,7 @@ from microos.raft.lineage import TENURES_MAX, Tenure
 from microos.raft.machine import AdmissionChange, SessionEvent, StateMachine, rejected
 from microos.raft.sessions import (
     CheckpointSession,
-    CloseSession,
+    CloseSessions,
     EndSessionsResult,
     ExpireSessions,
     OpenSession,
@@ -253,9 +253,7 @@ class CompositeMachine:
         match body:
             case OpenSession():
                 result, system_events = self._sessions.open(body, stamp)
-            case CloseSession(session):
-                result, system_events = self._sessions.end((session,))
-            case ExpireSessions(sessions):
+            case CloseSessions(sessions) | ExpireSessions(sessions):
                 result, system_events = self._sessions.end(sessions)
             case CheckpointSession():
                 result, system_events = self._sessions.checkpoint(body)

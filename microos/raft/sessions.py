@@ -1,9 +1,9 @@
 """Client sessions, which deduplicate retried commands and serve as the basis for leases.
 
 A session registers a client in the Raft log. The session ID is derived from the log position of the
-command that opened the session, so IDs are never reused. A session ends when it is closed by the
-client or expired by the leader, or when a new process starts on the same node, which proves that
-the previous process has exited. All replicas end the session at the same log index.
+command that opened the session, so IDs are never reused. A session ends when the leader expires it,
+or when a node knows that the session's process has exited: its successor, its parent, or a worker
+that shares its directory. All replicas end the session at the same log index.
 
     session   sequence          outcome
     unknown   any               rejected: the command may already have been applied
@@ -49,12 +49,17 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=1):
     boot: BootId
     ended: Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)] = ()
     """Sessions to end immediately, because they belong to processes of this node that exited."""
+    is_detached: bool = False
+    """See `SessionInfo`."""
 
 
-class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Ends a session at the client's request."""
+class CloseSessions(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Ends sessions whose processes are known to have exited.
 
-    session: SessionId
+    They end together, so that no lock or task passes from one dead process to another.
+    """
+
+    sessions: tuple[SessionId, ...]
 
 
 class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -82,7 +87,7 @@ class RaiseClusterVersion(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 SystemCommand = (
-    OpenSession | CloseSession | ExpireSessions | CheckpointSession | RaiseClusterVersion
+    OpenSession | CloseSessions | ExpireSessions | CheckpointSession | RaiseClusterVersion
 )
 decode_system_command: Decoder[SystemCommand] = Decoder(SystemCommand)
 
@@ -139,6 +144,8 @@ class SessionInfo(msgspec.Struct, frozen=True, array_like=True):
     boot: BootId
     checkpoint: float | None = None
     """The remaining TTL at the last checkpoint, in seconds, or None for the full TTL."""
+    is_detached: bool = False
+    """Whether its leases protect code in other processes, which the node's exit doesn't stop."""
 
 
 class SessionOpened(msgspec.Struct, frozen=True):
@@ -267,7 +274,9 @@ class SessionTable:
                 f"the limit of {limits.SESSIONS_MAX} sessions has been reached; try again later",
             ), tuple(ended)
         session = SessionId(pack_position(stamp.epoch, stamp.index))
-        info = SessionInfo(command.ttl, command.node_id, command.boot)
+        info = SessionInfo(
+            command.ttl, command.node_id, command.boot, is_detached=command.is_detached
+        )
         self._infos[session] = info
         self._sessions[session] = _SessionState()
         return OpenSessionResult(session), (*ended, SessionOpened(session, info))

@@ -7,7 +7,8 @@
 Leader tasks are declared with `Service.leader_task`. When the function returns or raises, the node
 resigns and the next candidate starts the function immediately. Each node applies exponential
 backoff before running the function again, so that a function in a crash loop can't overload the
-cluster. The backoff resets after a run that lasts at least a minute.
+cluster. The backoff resets after a run that lasts at least a minute, and after an outage, which is
+no fault of the function's.
 
 A stopping node cancels the function, but doesn't resign until the function has exited. This can
 take much longer if the function runs in a thread (`_cluster/shutdown/leases.py`).
@@ -30,7 +31,7 @@ from microos._base.exceptions import unwrap_group
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.activity import Activity
 from microos._telemetry.log_record import log_event, safe_str
-from microos.errors import MicroosError, UnauthorizedError
+from microos.errors import LeaseLostError, MicroosError, UnauthorizedError, UnavailableError
 
 if TYPE_CHECKING:
     from microos.sync._lock import Lease, Sync
@@ -95,27 +96,24 @@ class LeaderTasks:
             if task.wait_until_able is not None:
                 await task.wait_until_able()
             started_at, reason, trace = self._clock.now(), "the function returned", ""
-            activity, was_elected = Activity(), False
+            activity = Activity()
+            was_elected = False
+            was_cut_off = False
             try:
-                async with self._sync.leader(task.election) as lease:
-                    started_at, was_elected = self._clock.now(), True
-                    log_event(
-                        self._observe,
-                        "info",
-                        "sync.leader_task_started",
-                        task=task.election,
-                        token=lease.token,
-                    )
-                    self._leases[lease] = None
-                    try:
-                        with activity, self._stopping.cancels():
-                            await (run(lease) if task.takes_lease else run())
-                        await activity.wait_ended()
-                    finally:
-                        del self._leases[lease]
+                # The activity encloses the election, so that even a lost lease isn't released
+                # before the function has exited.
+                with activity:
+                    async with self._sync.leader(task.election) as lease:
+                        started_at = self._clock.now()
+                        was_elected = True
+                        await self._lead(task, run, lease, activity)
             except Exception as error:
                 cause = unwrap_group(error)
                 reason = f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH]
+                if was_elected:
+                    was_cut_off = isinstance(cause, LeaseLostError) and cause.reason == "expired"
+                else:
+                    was_cut_off = isinstance(cause, UnavailableError)
                 if isinstance(cause, UnauthorizedError) and not was_elected:
                     log_event(
                         self._observe,
@@ -128,7 +126,7 @@ class LeaderTasks:
                     trace = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
             if self._stopping.is_reached and not trace:
                 return
-            if self._clock.now() - started_at >= RESTART_BACKOFF.maximum:
+            if was_cut_off or self._clock.now() - started_at >= RESTART_BACKOFF.maximum:
                 restarts = 0
             delay = RESTART_BACKOFF.delay(restarts)
             log_event(
@@ -144,3 +142,17 @@ class LeaderTasks:
             # After the lease is lost, the previous invocation may still be running in its thread.
             await activity.wait_ended()
             restarts += 1
+
+    async def _lead(
+        self, task: LeaderTask, run: Callable[..., Awaitable[Any]], lease: Lease, activity: Activity
+    ) -> None:
+        log_event(
+            self._observe, "info", "sync.leader_task_started", task=task.election, token=lease.token
+        )
+        self._leases[lease] = None
+        try:
+            with self._stopping.cancels():
+                await (run(lease) if task.takes_lease else run())
+            await activity.wait_ended()
+        finally:
+            del self._leases[lease]

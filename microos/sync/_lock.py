@@ -10,7 +10,8 @@ The critical section runs in a cancel scope that is cancelled when the node's se
 owner's local timeout expires before the cluster can grant the lock to anyone else. If a process is
 suspended for longer than the TTL, it detects the lost lock at its next checkpoint or call to
 `lease.check()`. Any write that the process attempts before then can be rejected by a storage system
-that checks fencing tokens.
+that checks fencing tokens. The cluster may still have a session that its node has lost, so the
+owner releases the lock all the same, once its code has ended.
 
 A forced release cancels the same scope, but only when the owner's node applies it, which may be
 after the next owner has started.
@@ -44,6 +45,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.leases import ShutdownPhase
 from microos._cluster.statistics import QueueStatistics
 from microos._execution.handle import Handle, any_thread
+from microos._execution.portal.activity import Activity, current_activity
 from microos._execution.watch import Watch, WatchRegistry
 from microos._security.access import AuditContext
 from microos._telemetry.durations import SpanDurations
@@ -84,7 +86,7 @@ After this timeout, the release continues in the background. A stopping node als
 releases (`_cluster/shutdown/leases.py`).
 """
 
-RELEASE_BACKOFF = Backoff(0.1, RELEASE_TIMEOUT)
+RELEASE_BACKOFF = Backoff(0.1, 0.5)
 
 
 class Lease(Handle):
@@ -509,6 +511,8 @@ class Lock(Handle):
         self._warn_after = warn_after
         self._holder = sync._kernel.runtime.host_name, sync._kernel.runtime.pid
         """The host and the process that operators see. `microos lock` substitutes its own."""
+        self._is_detached = False
+        """Whether the holder is another process, of whose code this node knows nothing."""
         self._owner = next(sync._owners)  # `next` is atomic, so this is unique across threads.
         self._scope = trio.CancelScope()
         self._stop_watching: Callable[[], None] = do_nothing
@@ -559,7 +563,11 @@ class Lock(Handle):
         self._unregister(self._lease._session)
         if not lost:
             await self._release(self._lease, kind, error, traceback)
-        elif self._scope.__exit__(kind, error, traceback) or error is None:
+            return
+        if not (self._is_revoked or self._is_detached):
+            release = partial(self._release_lost, self._lease, current_activity.get())
+            self._kernel.tasks.spawn(release)
+        if self._scope.__exit__(kind, error, traceback) or error is None:
             self._lease.check()
 
     # State machine events for this lock owner.
@@ -615,7 +623,9 @@ class Lock(Handle):
         request_deadline = started + (self._wait if self._wait > 0 else self._sync._settings.wait)
         while True:
             session = self._session = await self._kernel.log.session(
-                self._ttl, timeout=request_deadline - self._clock.now()
+                self._ttl,
+                timeout=request_deadline - self._clock.now(),
+                is_detached=self._is_detached,
             )
             try:
                 return await self._acquire_in(
@@ -786,6 +796,20 @@ class Lock(Handle):
             if error is None:
                 lease.check()
 
+    async def _release_lost(self, lease: Lease, activity: Activity | None) -> None:
+        """Release a lost lock, once the code that ran under it in other threads has ended."""
+        if activity is not None:
+            await activity.wait_ended()
+        command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
+        await self._give_back(lease._session, command)
+
+    async def _give_back(self, session: NodeSession, command: ReleaseLock | CancelAcquire) -> None:
+        log = self._kernel.log
+        release = partial(
+            log.execute, LockMachine, command, timeout=RELEASE_TIMEOUT, session=session
+        )
+        await log.give_back(session, release)
+
     def _start_release(self, session: NodeSession, command: ReleaseLock | CancelAcquire) -> None:
         async def release() -> None:
             await self._submit_release(session, command)
@@ -803,7 +827,7 @@ class Lock(Handle):
         while an earlier one is in flight.
         """
         waits = 0
-        while session.acknowledged < last and not session.lost:
+        while session.acknowledged < last and self._kernel.log.is_in_log(session):
             await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(waits))
             waits += 1
         await self._submit_release(session, cancel)
@@ -811,7 +835,7 @@ class Lock(Handle):
     async def _submit_release(
         self, session: NodeSession, command: ReleaseLock | CancelAcquire
     ) -> bool:
-        """Retry a release until it commits, or until the session ends and frees the lock anyway.
+        """Retry a release until it commits. If the session is lost, continue in the background.
 
         A node with a full or unresponsive disk can't apply committed entries, so retries request
         the result directly from the leader. A member that is partitioned from the leader relays the
@@ -837,9 +861,12 @@ class Lock(Handle):
                 return result == LockReleased(False) and not retries
             await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
             retries += 1
+        self._kernel.tasks.spawn(partial(self._give_back, session, command))
         return False
 
 
 def set_holder(lock: Lock, host: str, pid: int) -> None:
-    """Name another process as the holder of a lock that this node will acquire on its behalf."""
-    lock._holder = host, pid
+    """Have this node acquire a lock on behalf of another process, whose `pid` is 0 if unknown."""
+    if pid:
+        lock._holder = host, pid
+    lock._is_detached = True

@@ -14,6 +14,7 @@ from pathlib import Path
 from struct import Struct
 from typing import Literal, NamedTuple
 
+from microos._base.types import BootId
 from microos.settings import Settings
 from microos.task._commands import AttemptOutcome
 
@@ -62,10 +63,14 @@ class ChildSetup:
     """The key file of an untrusted parent, whose machine identity the child shares."""
     credential_dir: Path | None
     log_levels: dict[str, int]
+    registration: int | None
+    """The inherited descriptor that keeps the worker's registration locked, if it has one."""
 
 
 class ChildReady(NamedTuple):
     node_id: str
+    boots: tuple[BootId, ...]
+    """The boot IDs of the child's nodes, which identify their sessions."""
 
 
 class ChildFailed(NamedTuple):

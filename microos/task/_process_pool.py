@@ -10,6 +10,10 @@ process with threads is unsafe.
 Each child leads a process group, which is killed as a whole, so that nothing that a task started
 outlives it. The group also dies with the parent (`platform.die_with_parent`).
 
+A task may hold locks through its child's own node. The parent frees them when the child dies, and
+lists them in its registration in case both die. The child keeps that registration locked, so that
+no sibling worker frees its task or its locks while it is still dying (`_cluster/workers/`).
+
 The pools of the standard library, loky and pebble don't fit: they either can't kill a single task,
 or have no channel through which a running task reports its logs and its progress.
 """
@@ -27,13 +31,14 @@ from contextvars import Context
 from functools import partial
 from hashlib import sha256
 from multiprocessing.spawn import get_executable
+from typing import TYPE_CHECKING
 
 import trio
 
 from microos._base import platform
 from microos._base.codec import encode
 from microos._base.forks import close_in_children
-from microos._base.types import NodeId, PortRange
+from microos._base.types import BootId, NodeId, PortRange
 from microos._cluster.kernel import Kernel
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError
@@ -57,6 +62,9 @@ from microos.task._child_messages import (
 from microos.task._commands import AttemptOutcome
 from microos.task._function import BoundTask
 
+if TYPE_CHECKING:
+    from microos._cluster.workers.registry import WorkerRegistry  # Clients never load it.
+
 BOOTSTRAP = "import sys; sys.path[:] = sys.argv[3:]; import microos._task_process as t; t.main()"
 """The child's program. Its arguments are two file descriptors and the parent's `sys.path`."""
 
@@ -74,6 +82,9 @@ IDLE_TIMEOUT = 300.0
 
 EXIT_TIMEOUT = 10.0
 """Seconds for a retired child to finish its lifespan hooks and to leave the cluster."""
+
+CLOSE_RETRY_DELAY = 1.0
+"""Seconds between attempts to close the sessions of a child that has exited."""
 
 SEEDS_MAX = 5
 
@@ -102,7 +113,7 @@ class ProcessPool:
         """Return an idle child, or else one that is starting."""
         if self._idle:
             return self._idle.pop()  # Reusing the latest one lets the others time out.
-        child = _Child()
+        child = _Child(self.kernel.runtime.workers)
         self._children[child] = None
         # The child outlives the attempt that it is started for, and must not inherit its trace.
         Context().run(self.kernel.tasks.spawn, partial(self._supervise, child))
@@ -157,6 +168,20 @@ class ProcessPool:
         if child.node_id and child.status != 0 and self.kernel.local.credentials is None:
             # It couldn't say goodbye, and the others would take it for a node that has failed.
             self.kernel.members.forget(NodeId(child.node_id))
+        if child.boots:
+            await self._free_locks(child)
+
+    async def _free_locks(self, child: _Child) -> None:
+        """Close the sessions of a child that has exited."""
+        while True:
+            try:
+                await self.kernel.log.close_sessions(child.boots, timeout=EXIT_TIMEOUT)
+                break
+            except MicroosError:
+                await self._clock.sleep_until(self._clock.now() + CLOSE_RETRY_DELAY)
+        if workers := self.kernel.runtime.workers:
+            with suppress(OSError):
+                await workers.remove_boots(child.boots)
 
     async def _setup(self) -> ChildSetup:
         kernel = self.kernel
@@ -173,12 +198,14 @@ class ProcessPool:
         elif kernel.registered is not None:
             credential = encode(kernel.registered.credentials)
         user = kernel.runtime.user_credential
+        workers = kernel.runtime.workers
         return ChildSetup(
             application=self._application,
             settings=settings,
             credential=credential,
             credential_dir=None if user is None else user.data_dir,
             log_levels=log_levels(),
+            registration=None if workers is None else workers.lock_descriptor(),
         )
 
     def _client_settings(self) -> Settings:
@@ -202,9 +229,11 @@ class ProcessPool:
 class _Child:
     """One child process, and what it has said so far."""
 
-    def __init__(self) -> None:
+    def __init__(self, workers: WorkerRegistry | None) -> None:
+        self._workers = workers
         self.node_id = ""
         """Set once the child is ready."""
+        self.boots: tuple[BootId, ...] = ()
         self.attempts = 0
         self.failure: ChildFailed | None = None
         self.status: int | None = None
@@ -265,7 +294,9 @@ class _Child:
             for end in (channel, lifeline):
                 close_in_children(end, socket.socket.close)
             with child_channel, child_lifeline:
-                process = await _start_process(child_channel.fileno(), child_lifeline.fileno())
+                process = await _start_process(
+                    child_channel.fileno(), child_lifeline.fileno(), setup.registration
+                )
             self._stream = trio.SocketStream(trio.socket.from_stdlib_socket(channel))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._reap, process)
@@ -304,7 +335,11 @@ class _Child:
 
     async def _handle(self, message: object) -> None:
         match message:
-            case ChildReady(node_id):
+            case ChildReady(node_id, boots):
+                self.boots = boots
+                if self._workers is not None:
+                    with suppress(OSError):  # The child's locks would still expire.
+                        await self._workers.add_boots(boots)
                 self.node_id = node_id
             case ChildFailed():
                 self.failure = message
@@ -320,7 +355,10 @@ class _Child:
         self.wake()
 
 
-async def _start_process(channel: int, lifeline: int) -> trio.Process:
+async def _start_process(channel: int, lifeline: int, registration: int | None) -> trio.Process:
+    inherited = [channel, lifeline]
+    if registration is not None:
+        inherited.append(registration)
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
     return await trio.lowlevel.open_process(
         [
@@ -333,7 +371,7 @@ async def _start_process(channel: int, lifeline: int) -> trio.Process:
             *map(str, sys.path),
         ],
         stdin=subprocess.DEVNULL,
-        pass_fds=(channel, lifeline),
+        pass_fds=inherited,
         start_new_session=True,
     )
 

@@ -164,7 +164,9 @@ class TaskWorker:
             # A new leader restarts the TTL of every session, so the cluster may well consider this
             # one alive, and keep assigning tasks to it.
             request = PauseWorker(self._generation, registration.accepted)
-            self._kernel.tasks.spawn(partial(self._try_pause, request, registration.session))
+            session = registration.session
+            pause = partial(self._store.submit, [request], TIMEOUT, session)
+            self._kernel.tasks.spawn(partial(self._kernel.log.give_back, session, pause))
 
     async def _register(self, registration: _Registration) -> None:
         self._generation += 1
@@ -332,14 +334,9 @@ class TaskWorker:
                 return
             await self._sleep(RETRY_DELAY)
 
-    async def _try_pause(self, request: PauseWorker, session: NodeSession) -> None:
-        await self._try_commit(request, session)  # Otherwise, the session's end has that effect.
-
-    async def _try_commit(
-        self, operation: TaskOperation, session: NodeSession | None = None
-    ) -> bool:
+    async def _try_commit(self, operation: TaskOperation) -> bool:
         with suppress(MicroosError):
-            await self._store.submit([operation], TIMEOUT, session)
+            await self._store.submit([operation], TIMEOUT)
             return True
         return False
 

@@ -41,7 +41,7 @@ from microos.gossip.broadcast import pack
 from microos.gossip.messages import UserState
 from microos.gossip.state import signed_part
 from microos.raft.entry import LogCommand
-from microos.raft.sessions import CloseSession
+from microos.raft.sessions import CloseSessions
 from microos.settings import Settings
 from microos.settings._settings import with_join_token
 from microos.testing._sim.machine import PORT
@@ -758,7 +758,7 @@ def test_no_member_can_impersonate_another() -> None:
             own = next(id for id, info in sessions if info.node_id == attacker.node_id)
             others = [id for id, info in sessions if info.node_id == cluster[1].id]
             commands = [
-                encode(LogCommand(0, id, 1000 + number, 0, encode(CloseSession(other))))
+                encode(LogCommand(0, id, 1000 + number, 0, encode(CloseSessions((other,)))))
                 for other in others
                 for number, id in enumerate((own, other))
             ]

@@ -25,7 +25,7 @@ from microos._security.access import ADMIN, AuditContext
 from microos.errors import UnauthorizedError
 from microos.http._endpoint import HttpCaller
 from microos.raft.entry import LogCommand
-from microos.raft.sessions import CloseSession, ExpireSessions, OpenSession
+from microos.raft.sessions import CloseSessions, ExpireSessions, OpenSession
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready, request_admission
 from tests.sim.scenario import Cluster, run_cluster
@@ -169,8 +169,8 @@ def test_a_client_cannot_act_as_a_member_or_as_another_node() -> None:
         )
         for machine, session, body in [
             (0, 0, OpenSession(5.0, member.node_id, boot)),
-            (0, own, CloseSession(theirs)),
-            (0, theirs, CloseSession(theirs)),
+            (0, own, CloseSessions((theirs,))),
+            (0, theirs, CloseSessions((theirs,))),
             (0, 0, ExpireSessions((theirs,))),
             (MemberRegistry.number, own, CreateJoinToken(about, bytes(32), (), 1 << 40, 1)),
             (ClientRoster.number, own, impostor),

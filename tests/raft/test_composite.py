@@ -21,7 +21,7 @@ from microos.raft.entry import (
 )
 from microos.raft.machine import AdmissionChange, CommandOutcome, CommandRejected
 from microos.raft.sessions import (
-    CloseSession,
+    CloseSessions,
     EndSessionsResult,
     ExpireSessions,
     OpenSession,
@@ -127,7 +127,8 @@ def test_a_command_without_a_valid_session_is_rejected() -> None:
 
     assert rejection(log.command(0, 1, b"x")) == "bad_request"
     assert (
-        rejection(log.command(0, 1, encode(CloseSession(SessionId(1))), machine=0)) == "bad_request"
+        rejection(log.command(0, 1, encode(CloseSessions((SessionId(1),))), machine=0))
+        == "bad_request"
     )
     assert rejection(log.command(4711, 1, b"x")) == "session_expired"
     assert log.notebooks[0].lines == []
@@ -177,7 +178,7 @@ def test_a_session_can_close_itself() -> None:
     log = Log(Notebook())
     session = log.open()
 
-    done = log.command(session, 1, encode(CloseSession(session)), machine=0)
+    done = log.command(session, 1, encode(CloseSessions((session,))), machine=0)
 
     assert done.result == encode(EndSessionsResult((session,)))
     assert log.machines.sessions() == {}
@@ -257,7 +258,7 @@ _bodies = st.one_of(
     st.integers(1, 6).map(
         lambda n: encode(OpenSession(5.0, NODE, BootId(2), (SessionId(pack_position(1, n)),)))
     ),
-    st.integers(1, 6).map(lambda n: encode(CloseSession(SessionId(pack_position(1, n))))),
+    st.integers(1, 6).map(lambda n: encode(CloseSessions((SessionId(pack_position(1, n)),)))),
     st.integers(1, 6).map(lambda n: encode(ExpireSessions((SessionId(pack_position(1, n)),)))),
 )
 _sessions = st.one_of(st.just(0), st.integers(1, 6).map(lambda n: pack_position(1, n)))

@@ -74,8 +74,7 @@ async def hold(
         lock = node.sync.lock(
             name, ttl=ttl, wait=wait, limit=limit, shared=shared, warn_after=warn_after
         )
-    if pid:  # Otherwise, operators would be pointed at the node rather than at the command.
-        set_holder(lock, host, pid)
+    set_holder(lock, host, pid)
     async with lock as lease:
         # Handle cancellation by exiting the block normally, because only a normal exit waits until
         # the lock has been released.

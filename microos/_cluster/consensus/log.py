@@ -7,14 +7,14 @@ cluster. After that, the object is a `MemberGroup` if the node stores a log repl
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
 from microos._base.codec import encode
-from microos._base.types import NodeId
+from microos._base.types import BootId, NodeId
 from microos._cluster.consensus.client.group import ClientGroup
 from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.sessions.session import HISTORY_REPLACED, NodeSession
@@ -23,16 +23,21 @@ from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of
 from microos._cluster.telemetry import NodeTelemetry
 from microos._telemetry.durations import SpanDurations
-from microos.errors import NoQuorumError, UnavailableError
+from microos.errors import MicroosError, NoQuorumError, RejectedError, UnavailableError
+from microos.raft.composite import SYSTEM
 from microos.raft.entry import Configuration
-from microos.raft.machine import TypedMachine
+from microos.raft.machine import CommandRejected, TypedMachine
 from microos.raft.quorum import failure_tolerance
+from microos.raft.sessions import CloseSessions, decode_system_result
 
 if TYPE_CHECKING:
     from microos._cluster.consensus.member.group import MemberGroup
 
 C = TypeVar("C")
 R = TypeVar("R")
+
+GIVE_BACK_RETRY_DELAY = 0.5
+"""Seconds between attempts to release a lost lease."""
 
 
 class ReplicatedLog:
@@ -140,11 +145,13 @@ class ReplicatedLog:
                     if error.reason != HISTORY_REPLACED or session is not None:
                         raise
 
-    async def session(self, ttl: float, *, timeout: float) -> NodeSession:
+    async def session(
+        self, ttl: float, *, timeout: float, is_detached: bool = False
+    ) -> NodeSession:
         """Return this node's session for leases with the given TTL, opening one if necessary.
 
-        Both arguments are in seconds. A TTL shorter than two election timeouts is raised to that
-        minimum.
+        Both durations are in seconds. A TTL shorter than two election timeouts is raised to that
+        minimum. For `is_detached`, see `SessionInfo`.
 
         Raises:
             NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
@@ -159,7 +166,55 @@ class ReplicatedLog:
                 "blocking calls to a worker thread",
                 reason="deadline",
             )
-        return await (await self.wait_joined(deadline)).sessions.get(ttl, deadline)
+        group = await self.wait_joined(deadline)
+        return await group.sessions.get(ttl, deadline, is_detached=is_detached)
+
+    def is_in_log(self, session: NodeSession) -> bool:
+        """Return whether the cluster may still honor a session, even if this node has lost it."""
+        return not session.lost or (
+            self.group is not None and self.group.sessions.is_in_log(session)
+        )
+
+    async def give_back(
+        self, session: NodeSession, release: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Retry `release` until it commits, or until the session's end makes it unnecessary.
+
+        A new leader restarts the TTL of every session, so after a quorum outage, a lease that its
+        holder has long considered lost would otherwise block everyone for another TTL. Call this
+        only after the code that the lease protected has ended.
+
+        Args:
+            release: Submits an idempotent command in `session`.
+        """
+        while self.is_in_log(session):
+            try:
+                await release()
+            except RejectedError:
+                return  # Retrying wouldn't help, and the session expires anyway.
+            except MicroosError:
+                await self._clock.sleep_until(self._clock.now() + GIVE_BACK_RETRY_DELAY)
+            else:
+                return
+
+    async def close_sessions(self, boots: Collection[BootId], *, timeout: float) -> None:
+        """End the sessions of nodes whose processes have exited, which frees all their leases.
+
+        Raises:
+            NoQuorumError, UncertainError, OverloadedError: If they weren't closed in time.
+        """
+        deadline = self._clock.now() + timeout
+        await self.barrier(timeout=timeout)  # This node may not have seen the latest sessions.
+        sessions = (await self.wait_joined(deadline)).sessions
+        if not sessions.left_by(boots):
+            return
+        own = await sessions.get(self._local.settings.sync.command_ttl, deadline)
+        # Look the IDs up only now. If the history is replaced from here on, they may come to mean
+        # other sessions, but `own` then can't be used either.
+        command = encode(CloseSessions(sessions.left_by(boots)))
+        result = decode_system_result(await sessions.submit(SYSTEM, command, own, deadline))
+        if isinstance(result, CommandRejected):
+            raise result.to_error()
 
     async def barrier(self, *, timeout: float) -> None:
         """Wait until this node has applied everything committed before the call (read index).

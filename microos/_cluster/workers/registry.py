@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import msgspec
 
-from microos._base.types import Address, NodeId
+from microos._base.types import Address, BootId, NodeId
 from microos._storage.disk import Disk
 
 T = TypeVar("T")
@@ -40,6 +40,12 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     """Whether that node is an observer, as opposed to the directory's member."""
     addresses: tuple[Address, ...] = ()
     is_stopping: bool = False
+    boots: tuple[BootId, ...] = ()
+    """The boot IDs of the nodes that run its application: its own, and its task children's."""
+    fingerprint: str = ""
+    """Tells this registration from a copy, and from one that was made before a reboot."""
+    may_still_run: bool = False
+    """Set by the reader if the worker's node has closed, but has left application code running."""
 
     def conflict(self, other: "WorkerRegistration") -> str:
         """Return why `other` can't be a worker of the same application, or an empty string.
@@ -68,7 +74,11 @@ def _overlap(first: Sequence[str], second: Sequence[str]) -> bool:
 
 
 Registrations = tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]
-"""The live registrations, and the stale ones keyed by path (None if unreadable)."""
+"""The live registrations, and the stale ones keyed by path (None if unreadable).
+
+A stale registration lists `boots` only if it is the original, because only then does its lock say
+anything about the worker.
+"""
 
 
 class WorkerRegistry(ABC):
@@ -92,6 +102,22 @@ class WorkerRegistry(ABC):
             self._own = msgspec.structs.replace(
                 self._own, addresses=tuple(addresses), node_id=node_id, is_observer=is_observer
             )
+            self._write()
+
+        await self._atomically(write)
+
+    async def add_boots(self, boots: Sequence[BootId]) -> None:
+        """Have these nodes' sessions closed once this worker and its children have exited."""
+        await self._change_boots(lambda known: (*known, *boots))
+
+    async def remove_boots(self, boots: Sequence[BootId]) -> None:
+        await self._change_boots(lambda known: tuple(each for each in known if each not in boots))
+
+    async def _change_boots(
+        self, change: Callable[[tuple[BootId, ...]], tuple[BootId, ...]]
+    ) -> None:
+        def write() -> None:
+            self._own = msgspec.structs.replace(self._own, boots=change(self._own.boots))
             self._write()
 
         await self._atomically(write)
@@ -144,6 +170,10 @@ class WorkerRegistry(ABC):
         Raises:
             StorageError: With reason `locked` if another process holds it.
         """
+
+    def lock_descriptor(self) -> int | None:
+        """Return a file descriptor that keeps the registration live in a child that inherits it."""
+        return None
 
     def is_being_recycled(self) -> bool:
         """Return whether the server is recycling this worker, and will therefore start another."""

@@ -8,22 +8,31 @@ To the cluster, a takeover is an ordinary restart of that member, so the applica
 never changes its identity or role. Only the holder of the directory's lock can create a cluster,
 so workers that start simultaneously can never create separate clusters.
 
+The directory's member also cleans up after the workers that have exited, including the one that it
+took over from. It closes their sessions, which frees their locks, partitions and tasks, and it
+removes the observers among them from the cluster.
+
 The simulator runs this module too, so files, locks and processes stay behind `registry.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
+from pathlib import Path
 
 import trio
 
 from microos._base.types import Address, NodeId, is_loopback, parse_port_range
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
-from microos._cluster.workers.registry import REPLACEMENT_STARTUP, WorkerRegistry
+from microos._cluster.workers.registry import (
+    REPLACEMENT_STARTUP,
+    WorkerRegistration,
+    WorkerRegistry,
+)
 from microos._storage.disk import Disk
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, ShutdownError, StorageError
@@ -38,8 +47,14 @@ POLL_INTERVAL = 0.05
 RETRY_DELAY = 1.0
 """Seconds before a failed takeover or an unfinished cleanup is tried again."""
 
+CLOSE_TIMEOUT = 5.0
+"""Seconds that the directory's member waits for the sessions of exited workers to be closed."""
+
 REFRESH_INTERVAL = 0.2
 """The minimum number of seconds between reads of the worker registrations."""
+
+EXIT_POLL_INTERVAL = 0.3
+"""Further seconds after which the directory's member looks for workers that have exited."""
 
 RunMember = Callable[[Settings, Disk, Callable[[Kernel], Awaitable[None]]], Awaitable[None]]
 
@@ -75,6 +90,7 @@ class DirectorySharing:
         """Connect this process's own node to its siblings, for as long as it runs."""
         is_observer = own.settings.raft.observer
         try:
+            await self._siblings.add_boots([own.local.boot])
             await self._siblings.publish([own.local.address], own.node_id, is_observer=is_observer)
         except OSError as error:
             raise StorageError(
@@ -169,29 +185,49 @@ class DirectorySharing:
         publishes its address before it reads the other registrations, so if two processes start
         concurrently, at least one of them discovers the other.
         """
-        clock, changed = node.runtime.clock, trio.Event()
+        clock = node.runtime.clock
+        is_member = not node.settings.raft.observer
+        changed = trio.Event()
         node.members.on_change(lambda: changed.set())
         known: list[Address] = []
         while True:
-            changed, is_done = trio.Event(), False
-            with suppress(OSError):
+            changed = trio.Event()
+            try:
                 live, ended = await self._siblings.read()
                 self._has_had_siblings |= len(live) > 1
                 found = [address for sibling in live for address in sibling.addresses]
                 node.members.update_seeds(
                     [a for a in found if a not in known], [a for a in known if a not in found]
                 )
-                known, is_done = found, True
-                for path, sibling in {} if node.settings.raft.observer else ended.items():
-                    if not (sibling and sibling.is_observer) or await _retire(
-                        node, sibling.node_id
-                    ):
-                        await self._siblings.remove(path)
-                    else:
-                        is_done = False
+                known = found
+                # A worker that starts later causes a change by joining, so a lone one needn't poll.
+                delay = inf
+                if is_member and (ended or len(live) > 1):
+                    delay = EXIT_POLL_INTERVAL
+                    await self._clean_up(node, ended)
+            except OSError:
+                delay = RETRY_DELAY
             await clock.sleep_until(clock.now() + REFRESH_INTERVAL)
-            with clock.timeout_at(inf if is_done else clock.now() + RETRY_DELAY):
+            with clock.timeout_at(clock.now() + delay):
                 await changed.wait()
+
+    async def _clean_up(
+        self, member: Kernel, ended: Mapping[Path, WorkerRegistration | None]
+    ) -> None:
+        """Close exited workers' sessions, and remove the registrations that need nothing more."""
+        exited = [each for each in ended.values() if each and not each.may_still_run]
+        unclosed = {boot for each in exited for boot in each.boots}
+        if unclosed:
+            with suppress(MicroosError):  # The next round tries again.
+                await member.log.close_sessions(unclosed, timeout=CLOSE_TIMEOUT)
+                unclosed = set()
+        for path, sibling in ended.items():
+            if sibling is not None:
+                if sibling.is_observer and not await _retire(member, sibling.node_id):
+                    continue
+                if sibling.may_still_run or unclosed.intersection(sibling.boots):
+                    continue
+            await self._siblings.remove(path)
 
     async def prepare_stop(self, own: Kernel) -> None:
         """Coordinate with sibling workers before this process's own node shuts down."""

@@ -11,6 +11,12 @@ workers' parent process and services.
 The OS releases a lock when the process that holds it exits, even after a crash. A registration is
 therefore live for exactly as long as it is locked, and neither a reused PID nor a leftover file can
 be mistaken for a running worker.
+
+The lock also proves that no code runs under the worker's leases any longer:
+
+    exclusive   the node is open, or a child that runs its tasks has yet to die
+    shared      the node has closed, but left application code running (`keep_in_use`)
+    unlocked    all of that has ended, provided that the file is the original (`lock_fingerprint`)
 """
 
 import fcntl
@@ -38,7 +44,7 @@ from microos._cluster.workers.registry import (
 )
 from microos._net.local import private_directory
 from microos._security.keyring import parse_keys
-from microos._storage.system import LOCK, SystemDisk
+from microos._storage.system import LOCK, SystemDisk, lock_fingerprint
 from microos.errors import StorageError
 from microos.settings import Settings
 from microos.settings._settings import port_ranges
@@ -58,10 +64,11 @@ class _UninheritedFile:
         self.number = os.open(path, flags | os.O_CLOEXEC, 0o600)
         close_in_children(self, _UninheritedFile.close)
 
-    def is_locked(self) -> bool:
+    def is_locked(self, *, even_shared: bool = False) -> bool:
         """Return whether the file is locked exclusively through another descriptor."""
+        probe = fcntl.LOCK_EX if even_shared else fcntl.LOCK_SH
         try:
-            fcntl.flock(self.number, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(self.number, probe | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
         fcntl.flock(self.number, fcntl.LOCK_UN)
@@ -83,6 +90,7 @@ class SiblingRegistry(WorkerRegistry):
         self._file: _UninheritedFile | None = None
         self._lock: _UninheritedFile | None = None
         self._is_temporary = False
+        self._stays_in_use = False
         # Start times can't tell which processes came later, because `ps` truncates them to seconds.
         self._earlier = {(each.pid, each.started_at) for each in self._siblings()}
 
@@ -177,6 +185,13 @@ class SiblingRegistry(WorkerRegistry):
     async def acquire_directory(self) -> SystemDisk:
         return await SystemDisk.acquire(self.directory)
 
+    def lock_descriptor(self) -> int | None:
+        return None if self._file is None else self._file.number
+
+    def keep_in_use(self) -> None:
+        """Keep this worker's sessions from being closed before its process has exited."""
+        self._stays_in_use = True
+
     def is_being_recycled(self) -> bool:
         return _has_reached_request_limit()
 
@@ -186,7 +201,8 @@ class SiblingRegistry(WorkerRegistry):
         def close() -> None:
             with suppress(OSError), self._locked():
                 self._unlock()
-                if not self._own.is_observer:
+                # Otherwise, the directory's member has to clean up after this worker's node.
+                if not self._own.node_id:
                     self._path.unlink()
                 if self._is_temporary and not self._read()[0]:
                     _remove_directory(self.directory)
@@ -236,13 +252,15 @@ class SiblingRegistry(WorkerRegistry):
         self._lock = _UninheritedFile(self.directory / LOCK)
         self._file = _UninheritedFile(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         fcntl.flock(self._file.number, fcntl.LOCK_EX)
+        fingerprint = lock_fingerprint(self._file.number).decode()
+        self._own = msgspec.structs.replace(self._own, fingerprint=fingerprint)
         self._write()
 
     def _write(self) -> None:
         assert self._file is not None
         data = msgspec.json.encode(self._own)
-        os.pwrite(self._file.number, data, 0)
-        os.ftruncate(self._file.number, len(data))
+        # Pad rather than truncate, so that a kill between two steps can't leave a garbled file.
+        os.pwrite(self._file.number, data.ljust(os.fstat(self._file.number).st_size), 0)
         if self._own.is_observer and not self._is_temporary:
             # After a power loss, this file is the only record that the observer is permanently
             # gone.
@@ -259,10 +277,11 @@ class SiblingRegistry(WorkerRegistry):
             except msgspec.DecodeError:
                 ended[path] = None
                 continue
-            if _is_locked(path):
-                live.append(found)
-            else:
-                ended[path] = found
+            with closing(_UninheritedFile(path)) as file:
+                if file.is_locked():
+                    live.append(found)
+                else:
+                    ended[path] = _with_proof(found, file)
         return live, ended
 
     def _remove(self, path: Path) -> None:
@@ -281,9 +300,26 @@ class SiblingRegistry(WorkerRegistry):
         return [] if self.parent is None else platform.child_processes(self.parent)
 
     def _unlock(self) -> None:
+        if self._stays_in_use and self._file is not None:
+            with suppress(OSError):
+                fcntl.flock(self._file.number, fcntl.LOCK_SH)
+            _in_use.append(self._file)
+            self._file = None
         for descriptor in (self._file, self._lock):
             if descriptor is not None:
                 descriptor.close()
+
+
+_in_use: list[_UninheritedFile] = []
+"""The registrations that stay locked until this process exits."""
+
+
+def _with_proof(stale: WorkerRegistration, file: _UninheritedFile) -> WorkerRegistration:
+    """Return a stale registration with what its file proves about the worker's exit."""
+    if not stale.fingerprint or stale.fingerprint != lock_fingerprint(file.number).decode():
+        # The worker may be running elsewhere, with the original of this directory.
+        return msgspec.structs.replace(stale, boots=())
+    return msgspec.structs.replace(stale, may_still_run=file.is_locked(even_shared=True))
 
 
 async def _in_thread(function: Callable[[], T]) -> T:

@@ -10,6 +10,7 @@ from typing import Any
 import trio
 
 from microos._base.platform import missing_selector
+from microos._execution.portal.activity import Activity
 from microos._execution.portal.proxy import OnEntered, run_block
 from microos.errors import SettingsError
 
@@ -73,7 +74,7 @@ class NodeThread:
             self._entered(value, end)
 
         with self._scope:
-            await run_block(self._manager, enter)
+            await run_block(self._manager, enter, Activity())
 
     def cancel(self) -> None:
         """Cancel the node's context manager. Call this from another thread."""

@@ -23,6 +23,7 @@ import trio
 from microos._base import forks
 from microos._base.exceptions import report_incomplete_shutdown
 from microos._execution.handle import Handle, call_with_front_end, is_thread_safe
+from microos._execution.portal.activity import Activity
 from microos._execution.portal.portal import Portal
 from microos.errors import ShutdownError
 
@@ -279,19 +280,31 @@ class HeldBlock:
             self._end()
 
 
-async def run_block(manager: Any, entered: OnEntered) -> None:
-    """Enter one of the node's context managers, and keep it open until asked to exit."""
-    ended, token = trio.Event(), trio.lowlevel.current_trio_token()
+async def run_block(manager: Any, entered: OnEntered, block: Activity) -> None:
+    """Enter one of the node's context managers, and keep it open until asked to exit.
+
+    Args:
+        block: Tracks the application's `with` block.
+    """
+    token = trio.lowlevel.current_trio_token()
 
     def end() -> None:
         with suppress(trio.RunFinishedError):
-            token.run_sync_soon(ended.set)
+            token.run_sync_soon(block.end, end)
 
     async with manager as value:
+        block.submit(end)
         entered(value, end)
-        await ended.wait()
+        await block.wait_ended()
 
 
 def block_starter(handle: Handle, portal: Portal) -> StartBlock:
     """Return a function that enters a handle's context manager in the node's thread."""
-    return lambda entered, done: portal.send(run_block(handle, entered), done)
+
+    async def run(entered: OnEntered) -> None:
+        # Losing a lock exits its context manager while the application is still in the block. The
+        # current activity tells the lock when the block has really ended.
+        with Activity() as block:
+            await run_block(handle, entered, block)
+
+    return lambda entered, done: portal.send(run(entered), done)

@@ -11,7 +11,7 @@ from microos.errors import OverloadedError, RejectedError, RemoteProtocolError, 
 from microos.raft.composite import CompositeMachine
 from microos.raft.entry import LogCommand, decode_command
 from microos.raft.messages import ProposeRequest
-from microos.raft.sessions import CloseSession, OpenSession, decode_system_command, is_reserved
+from microos.raft.sessions import CloseSessions, OpenSession, decode_system_command, is_reserved
 
 
 class CommandGuard:
@@ -89,8 +89,8 @@ class CommandGuard:
                             f"this machine has reached its limit of {held} sessions; try again "
                             "later"
                         )
-                case CloseSession(session) if session in known:
-                    owners.append(known[session].node_id)
+                case CloseSessions(closed) if all(session in known for session in closed):
+                    owners += [known[session].node_id for session in closed]
                 case _:
                     owners.clear()
         if set(owners) != {client}:
@@ -108,8 +108,8 @@ class CommandGuard:
             match decode_system_command(command.body):
                 case OpenSession(node_id=node_id):
                     owners.append(node_id)
-                case CloseSession(session):
-                    sessions.append(session)
+                case CloseSessions(closed):
+                    sessions += closed
         known = self._machines.sessions()
         owners += [known[session].node_id for session in sessions if session in known]
         group = self._machines.configuration.members()

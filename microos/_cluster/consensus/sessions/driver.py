@@ -24,7 +24,11 @@ neither ends nor extends a session.
 The node renews a session early enough to survive a lost message or an election
 (`renewal_interval`), and stops renewing it once no lock has used it for a full TTL. If the node can
 prove that its previous process has exited, opening a new session also ends the sessions of the
-previous process.
+previous process. Workers that share a directory have better proof, and close each other's sessions
+(`_cluster/workers/sharing.py`).
+
+A session that its node considers lost may live on in the log, especially after a quorum outage.
+Each holder therefore gives its lease back once its code has ended (`ReplicatedLog.give_back`).
 
 A session that holds leases is renewed only if the application's event loop has just proved
 responsive. To the cluster, a hung event loop therefore looks like a suspended process.
@@ -38,7 +42,7 @@ silently dropped connection is replaced while most of the lease remains (`_net/r
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from math import ceil, inf, log
 
 import msgspec
@@ -48,7 +52,7 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.duration import DerivedTimeouts
 from microos._base.exceptions import MultiStepChange
-from microos._base.types import NodeId, SessionId
+from microos._base.types import BootId, NodeId, SessionId
 from microos._cluster.consensus.ask_member.chooser import MemberChooser
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions.expiry import (
@@ -102,8 +106,8 @@ class SessionManager:
         self._calls = parts.transport.calls
         self._members = parts.members
         self._registry = parts.machines
-        self._own: dict[float, NodeSession] = {}
-        """This node's sessions, keyed by TTL."""
+        self._own: dict[tuple[float, bool], NodeSession] = {}
+        """This node's sessions, keyed by their TTL and by whether they are detached."""
         self._opening = trio.Lock()
         self._number = 0
         self._sent: dict[int, tuple[float, NodeId]] = {}
@@ -128,7 +132,7 @@ class SessionManager:
             self._runtime, self._settings, consensus, machines, self._respond, self._probe_link
         )
 
-    async def get(self, ttl: float, deadline: float) -> NodeSession:
+    async def get(self, ttl: float, deadline: float, *, is_detached: bool = False) -> NodeSession:
         """Return this node's session with the given TTL, opening one if necessary.
 
         Args:
@@ -136,38 +140,39 @@ class SessionManager:
                 minimum. If this node's locks use many distinct TTLs, the value is also rounded up
                 by at most 25%.
             deadline: The deadline on the node's clock, in seconds.
+            is_detached: See `SessionInfo`.
 
         Raises:
             NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
         """
         ttl = max(ttl, self._timeouts.ttl_min)
-        session = self._usable(ttl)
+        session = self._usable(ttl, is_detached)
         if session is not None:
             return session
         with self._clock.timeout_at(deadline) as scope:
             async with self._opening:
-                ttl = self._shared_ttl(ttl)
-                session = self._usable(ttl)
+                ttl = self._shared_ttl(ttl, is_detached)
+                session = self._usable(ttl, is_detached)
                 if session is None:
-                    session = await self._open(ttl, deadline)
-                    self._own[ttl] = session
+                    session = await self._open(ttl, is_detached, deadline)
+                    self._own[ttl, is_detached] = session
                     self._notified.set()
                     self._opened.set()
                 return session
         assert scope.cancelled_caught
         raise NoQuorumError(f"timed out opening a session: {self._consensus.reason()}")
 
-    def _shared_ttl(self, ttl: float) -> float:
+    def _shared_ttl(self, ttl: float, is_detached: bool) -> float:
         """Round `ttl` up if there are already too many distinct TTLs."""
-        if ttl in self._own or len(self._own) < EXACT_TTLS:
+        if (ttl, is_detached) in self._own or len(self._own) < EXACT_TTLS:
             return ttl
         return max(ttl, TTL_STEP ** ceil(log(ttl, TTL_STEP)))
 
-    def _usable(self, ttl: float) -> NodeSession | None:
-        session = self._own.get(ttl)
+    def _usable(self, ttl: float, is_detached: bool) -> NodeSession | None:
+        session = self._own.get((ttl, is_detached))
         return None if session is None or session.lost else session
 
-    async def _open(self, ttl: float, deadline: float) -> NodeSession:
+    async def _open(self, ttl: float, is_detached: bool, deadline: float) -> NodeSession:
         if len(self._own) >= limits.SESSION_WINDOW:
             raise OverloadedError(
                 f"too many distinct lock TTLs are in use on this node ({len(self._own)}); use the "
@@ -175,12 +180,8 @@ class SessionManager:
             )
         sent = self._clock.now()
         nonce = self._runtime.random("sessions").randrange(1 << 62)
-        ended: tuple[SessionId, ...] = ()
-        if self._runtime.disk.predecessor_ended:
-            known = self._machines.sessions().items()
-            earlier = [s for s, i in known if i.node_id == self._node and i.boot != self._boot]
-            ended = tuple(earlier[: limits.SESSION_WINDOW])
-        body = encode(OpenSession(ttl, self._node, self._boot, ended))
+        ended = self._left_by_predecessor()
+        body = encode(OpenSession(ttl, self._node, self._boot, ended, is_detached))
         result = await self._submit(LogCommand(0, 0, nonce, 0, body), deadline)
         match decode_system_result(result):
             case OpenSessionResult(session):
@@ -190,6 +191,29 @@ class SessionManager:
                 raise rejection.to_error()
             case other:
                 raise AssertionError(f"expected an OpenSessionResult, got {other!r}")
+
+    def _left_by_predecessor(self) -> tuple[SessionId, ...]:
+        """Return the sessions of this node's earlier processes, if those have surely exited."""
+        if self._runtime.is_shared or not self._runtime.disk.predecessor_ended:
+            return ()
+        earlier = [
+            id
+            for id, info in self._machines.sessions().items()
+            if info.node_id == self._node and info.boot != self._boot and not info.is_detached
+        ]
+        return tuple(earlier[: limits.SESSION_WINDOW])
+
+    def left_by(self, boots: Collection[BootId]) -> tuple[SessionId, ...]:
+        """Return the sessions that protect nothing once these nodes' processes have exited."""
+        known = self._machines.sessions().items()
+        return tuple(id for id, info in known if info.boot in boots and not info.is_detached)
+
+    def is_in_log(self, session: NodeSession) -> bool:
+        """Return whether the replicated state still has one of this node's sessions."""
+        info = self._machines.sessions().get(session.id)
+        # If the history has been replaced, the ID may now belong to an unrelated session.
+        is_same_history = session.history == self._registry.history
+        return is_same_history and info is not None and info.boot == self._boot
 
     def _local_expiry(self, sent: float, ttl: float) -> float:
         return sent + self._timeouts.lease(ttl)
@@ -317,11 +341,11 @@ class SessionManager:
         This bounds the number of sessions by the number of locks held. It also ensures that a lock
         is eventually freed even if its release can't be committed.
         """
-        for session in list(self._own.values()):
+        for key, session in list(self._own.items()):
             if session.is_unused:
                 session.end("expired")
             if session.lost:
-                del self._own[session.ttl]
+                del self._own[key]
 
     def _due_at(self, session: NodeSession) -> float:
         """Return when the next renewal is due, based on the last acknowledged renewal."""
