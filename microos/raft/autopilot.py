@@ -60,6 +60,11 @@ Observers are promoted to learners to maintain this minimum, even if that exceed
 STABILIZATION_RATIO = 1 / 3
 """Stabilization period for rules 5 to 7, as a fraction of `dead_after` (10 s by default)."""
 
+STARTUP_RATIO = 1 / 10
+"""How long a new cluster's leader waits for a member that it can't reach, as a fraction of
+`dead_after` (3 s by default).
+"""
+
 
 class ReplicationStatus(msgspec.Struct, frozen=True):
     """The leader's view of one node's log."""
@@ -98,6 +103,8 @@ class AutopilotInput(msgspec.Struct, frozen=True):
     """The desired number of voters (1, 3 or 5), or 0 to derive it from the cluster size."""
     log_replicas: int = 64
     """The desired number of Raft log replicas, including the voters."""
+    leaders: float = inf
+    """How many leaders the group has had, including this one."""
     durable_only: bool = False
     """Whether only nodes with a data directory may vote. Set by `next_action`."""
 
@@ -156,20 +163,26 @@ def _is_isolated(view: AutopilotInput) -> bool:
     """Return whether the leader is partitioned from a live member.
 
     Another voter may be able to reach that member. If no voter can, leadership rotates among the
-    voters, at most once every `dead_after` seconds.
+    voters, at most once every `dead_after` seconds. The first round is faster if the member has yet
+    to receive the ring, because until then it can't coordinate writes to its keys.
     """
+    is_first_round = view.leaders < len(view.configuration.voters)
+    led = view.now - view.healthy_since
 
     def is_unreachable(node_id: NodeId) -> bool:
         member, progress = view.members.get(node_id), view.progress.get(node_id)
-        if node_id == view.me or member is None or member.state != "alive" or member.linked:
+        if node_id == view.me or member is None or member.state != "alive":
             return False
         silent_since = view.healthy_since if progress is None else progress.last_contact
         # Allow a recently rejoined member a grace period to reconnect.
-        unlinked = view.now - max(member.since, silent_since)
-        return unlinked >= view.dead_after * STABILIZATION_RATIO
+        silence = view.now - max(member.since, silent_since)
+        if is_first_round and member.awaits_ring:
+            return silence >= view.dead_after * STARTUP_RATIO
+        if member.linked or led < view.dead_after:
+            return False
+        return silence >= view.dead_after * STABILIZATION_RATIO
 
-    led = view.now - view.healthy_since
-    return led >= view.dead_after and any(map(is_unreachable, view.configuration.members()))
+    return any(map(is_unreachable, view.configuration.members()))
 
 
 def common_cluster_version(

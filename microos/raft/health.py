@@ -27,3 +27,5 @@ class MemberHealth(msgspec.Struct, frozen=True):
     """Whether the leader is connected to the node."""
     draining: bool = False
     """Whether the node is shutting down. It participates in Raft until it has stopped or left."""
+    awaits_ring: bool = False
+    """Whether the node wants to own keys, but hasn't been in sync with any ring epoch yet."""

@@ -23,6 +23,7 @@ from microos._base.deadlines import DeadlineQueue
 from microos._base.types import BootId, NodeId, RandomSource, Revision, Version, is_in_region
 from microos.errors import (
     MicroosError,
+    NoQuorumError,
     RemoteProtocolError,
 )
 from microos.ring.anti_entropy import AntiEntropy
@@ -784,12 +785,18 @@ class StoreCore:
     # Ring changes.
 
     def _change_ring(self, change: RingChanged, now: float) -> None:
+        before = self.ring.revision
         changed = self.replica.change_ring(change.ring)
         self._under_replicated = None
         if not changed:
             return
         self._routes.invalidate()
         self.anti_entropy.ring_changed(changed, now)
+        for number in list(self._handovers):
+            # A handover that went on would write a value from before the reset to the new owners.
+            write = self._operations.get(number)
+            if write is not None and self.ring.resets[write.slot] > before:
+                self.finish(write, NoQuorumError("the slot has been reset", reason="replicas"))
         for operation in list(self._operations.values()):
             if operation.awaited_revision and self.ring.revision >= operation.awaited_revision:
                 operation.begin(now)

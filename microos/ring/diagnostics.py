@@ -38,7 +38,7 @@ class ReplicasLost(msgspec.Struct, frozen=True):
     revision: Revision
     slots: tuple[int, ...]
     owners: tuple[ReplicaOwner, ...]
-    """The decommissioned former owners."""
+    """The former owners that were decommissioned or fenced."""
     application_data: bool = True
     """False if no owner has reported application data. Set by the observing node."""
 

@@ -23,19 +23,27 @@ has been force-removed by an operator. If a slot's remaining current owners no l
 every quorum, writes that were stored only on the decommissioned owners are lost. The slot can still
 settle, but it is flagged as having possibly lost data.
 
+Such a slot normally copies what its last owner has. If that owner can't be reached, it is *fenced*:
+the slot settles without it, and starts empty. This can't split the slot in two, because the fenced
+owner will never find a quorum among the others. A slot that settles without any of its former
+owners has been *reset*, and the ring remembers when. A process that may still be running somewhere
+discards its entries as soon as it learns of the reset, and until then the others ignore what it
+sends (`replica.py`, `operation.py`).
+
 The state and the commands are immutable values, and `apply` is a pure function that is defined for
 every combination of state and command.
 
 The state is encoded as a MessagePack array of about 20 KiB with these fields: revision, epoch
 number, members, sorted owners, current and next replica sets (three little-endian 16-bit owner
 indexes per slot, with 0xFFFF for none), positions (a little-endian 64-bit integer per slot),
-decommissioned owners, newest boots, and pause reason.
+decommissioned owners, newest boots, pause reason, and resets (like the positions, or empty if there
+are none).
 
 Source: the stages of topology changes in ScyllaDB (docs/dev/topology-over-raft.md in its
 repository); Aguilera et al., "Dynamic Atomic Storage Without Consensus" (2011).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from enum import IntEnum
 from struct import Struct as Layout
 from struct import error as LayoutError
@@ -56,6 +64,7 @@ from microos.ring.diagnostics import (
     SlotsSettled,
 )
 from microos.ring.placement import PlacementCache, digest, placement_table
+from microos.ring.quorum import has_lost_majority
 from microos.ring.ring import (
     SLOT_SET_BYTES,
     SLOTS,
@@ -109,6 +118,8 @@ class RingState(msgspec.Struct, frozen=True):
     """
     paused: str = ""
     """The reason why ring changes are paused, or an empty string if they aren't."""
+    resets: tuple[Revision, ...] = _NO_POSITIONS
+    """For each slot, the revision of the command that last reset it, or 0 if none has."""
 
     def joint(self) -> tuple[int, ...]:
         """Return the joint slots in ascending order."""
@@ -139,6 +150,7 @@ class RingState(msgspec.Struct, frozen=True):
             self.decommissioned,
             {owner: tuple(slots) for owner, slots in holdings.items()},
             self.paused,
+            self.resets,
         )
 
     def check(self) -> None:
@@ -152,7 +164,7 @@ class RingState(msgspec.Struct, frozen=True):
             assert replica_set == (self.next[slot] or self.current[slot])
             assert self.next[slot] != self.current[slot] or not replica_set
             assert bool(replica_set) == (self.positions[slot] > 0)
-            assert self.positions[slot] <= self.revision
+            assert self.resets[slot] <= self.positions[slot] <= self.revision
         owners = self.owners()
         assert list(self.decommissioned) == [
             owner for owner in owners if owner in self.decommissioned
@@ -212,7 +224,20 @@ class ResumeRing(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Accept ring epoch proposals again after a pause."""
 
 
-RingCommand = ProposeRingEpoch | SettleSlots | DecommissionOwners | PauseRing | ResumeRing
+class FenceSlots(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Settle these slots without waiting for their remaining owners, whose entries are lost."""
+
+    slots: bytes
+    """The slots, as a bit set. Those that `SettleSlots` would skip are skipped, and so is any slot
+    that hasn't lost a majority of its current owners for good.
+    """
+    seen: Revision
+    """The ring revision that the proposer based its decision on."""
+
+
+RingCommand = (
+    ProposeRingEpoch | SettleSlots | DecommissionOwners | PauseRing | ResumeRing | FenceSlots
+)
 decode_command: Decoder[RingCommand] = Decoder(RingCommand)
 
 
@@ -271,6 +296,8 @@ def apply(
             )
         case SettleSlots():
             return _settle(state, command, revision)
+        case FenceSlots():
+            return _fence(state, command, revision)
         case DecommissionOwners():
             return _decommission(state, command, revision)
         case PauseRing():
@@ -395,22 +422,65 @@ def _decommissioned_by(
 def _settle(state: RingState, command: SettleSlots, revision: Revision) -> RingTransition:
     if len(command.slots) != SLOT_SET_BYTES or len(command.lossy) not in (0, SLOT_SET_BYTES):
         return RingTransition(state, _bad_request(f"slot sets of {SLOT_SET_BYTES} bytes"))
-    current, next = list(state.current), list(state.next)
-    lossy = {*slots_in(command.lossy)}
-    changed: dict[int, None] = {}
-    for slot in slots_in(command.slots):
-        if next[slot] and state.positions[slot] <= command.seen:
-            current[slot], next[slot] = next[slot], ()
-            changed[slot] = None
-    if not changed:
+    slots = _joint_as_seen(state, command)
+    reset = {s for s in slots if all(owner in state.decommissioned for owner in state.current[s])}
+    return _complete(state, revision, slots, lossy={*slots_in(command.lossy)}, reset=reset)
+
+
+def _fence(state: RingState, command: FenceSlots, revision: Revision) -> RingTransition:
+    if len(command.slots) != SLOT_SET_BYTES:
+        return RingTransition(state, _bad_request(f"a slot set of {SLOT_SET_BYTES} bytes"))
+    slots = [
+        slot
+        for slot in _joint_as_seen(state, command)
+        if has_lost_majority(state.current[slot], state.decommissioned)
+    ]
+    return _complete(state, revision, slots, lossy={*slots}, reset={*slots})
+
+
+def _joint_as_seen(state: RingState, command: SettleSlots | FenceSlots) -> list[int]:
+    """Return the command's slots that are joint, and haven't changed since it was proposed."""
+    return [
+        slot
+        for slot in slots_in(command.slots)
+        if state.next[slot] and state.positions[slot] <= command.seen
+    ]
+
+
+def _complete(
+    state: RingState,
+    revision: Revision,
+    slots: list[int],
+    *,
+    lossy: Container[int],
+    reset: Container[int],
+) -> RingTransition:
+    """Make the next replica set of each slot current."""
+    if not slots:
         return RingTransition(state, _result(state))
+    current = list(state.current)
+    next = list(state.next)
+    resets = list(state.resets)
+    for slot in slots:
+        current[slot] = next[slot]
+        next[slot] = ()
+        if slot in reset:
+            resets[slot] = revision
+    changed = dict.fromkeys(slots)
     after = _with_replica_sets(state, revision, current, next, changed, state.decommissioned)
-    diagnostics: list[RingDiagnostic] = [SlotsSettled(revision, len(changed), sum(map(bool, next)))]
-    lost = tuple(slot for slot in changed if slot in lossy)
+    after = msgspec.structs.replace(after, resets=tuple(resets))
+
+    diagnostics: list[RingDiagnostic] = [SlotsSettled(revision, len(slots), sum(map(bool, next)))]
+    lost = tuple(slot for slot in slots if slot in lossy)
     if lost:
-        former = [o for slot in lost for o in state.current[slot] if o in state.decommissioned]
-        diagnostics.append(ReplicasLost(revision, lost, tuple(sorted({*former}))))
-    return RingTransition(after, _result(after, len(changed)), tuple(diagnostics))
+        former = {
+            owner
+            for slot in lost
+            for owner in state.current[slot]
+            if owner in state.decommissioned or slot in reset
+        }
+        diagnostics.append(ReplicasLost(revision, lost, tuple(sorted(former))))
+    return RingTransition(after, _result(after, len(slots)), tuple(diagnostics))
 
 
 # Decommissioning and pausing.
@@ -523,6 +593,7 @@ class _RingSnapshot(msgspec.Struct, frozen=True, array_like=True):
     decommissioned: tuple[tuple[ReplicaOwner, DecommissionReason], ...]
     newest: tuple[tuple[NodeId, Incarnation, BootId], ...]
     paused: str
+    resets: bytes = b""
 
 
 _decode_snapshot: Decoder[_RingSnapshot] = Decoder(_RingSnapshot)
@@ -557,6 +628,7 @@ def encode_state(state: RingState) -> bytes:
             tuple(state.decommissioned.items()),
             tuple((node_id, *known) for node_id, known in state.newest.items()),
             state.paused,
+            _POSITIONS.pack(*state.resets) if any(state.resets) else b"",
         )
     )
 
@@ -579,6 +651,7 @@ def decode_state(data: bytes) -> RingState:
             dict(found.decommissioned),
             {node_id: (incarnation, boot) for node_id, incarnation, boot in found.newest},
             found.paused,
+            _POSITIONS.unpack(found.resets) if found.resets else _NO_POSITIONS,
         )
     except (IndexError, LayoutError) as error:
         raise RemoteProtocolError(f"cannot decode the ring state: {error}") from error

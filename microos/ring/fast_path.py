@@ -625,15 +625,19 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         acknowledgment, because that version must come from a concurrent write.
         """
         waiting, positions = self._waiting, self._context.replica.ring.positions
+        resets = self._context.replica.ring.resets
         codes = b""
+        owner_revision = 0
         if isinstance(response, MultiWriteResponse) and len(response.codes) == len(numbers):
             codes = response.codes
+            owner_revision = response.revision
         for index, number in enumerate(numbers):
             write = waiting.get(number)
             if write is None:
                 continue
             write.pending -= 1
-            if codes:
+            # An owner that hasn't seen the slot's reset yet will discard what it has stored.
+            if codes and owner_revision >= resets[write.slot]:
                 if codes[index] & ~ReplicaCode.NEWER_VERSION or positions[write.slot] > revision:
                     self._give_up(number, write)
                     continue

@@ -155,6 +155,9 @@ class RingOperation(msgspec.Struct, eq=False):
             self.awaited_revision = response.revision
             if self.context.ring.revision >= response.revision:
                 self.begin(now)
+        elif response.revision < self.context.ring.resets[self.slot]:
+            # The owner is about to discard its entries, including any that it has just stored.
+            self.on_no_response(owner, True, now)
         elif not self.awaited_revision:
             self._on_response(owner, response, now)
 

@@ -1,6 +1,7 @@
 """The ring planner, which decides when the Raft leader proposes epochs, settles slots or pauses.
 
     member table ─┐                        ┌▶ propose         members joined, left or restarted
+                  │                        ├▶ fence           only an absent owner has the data
     ring state ───┼─▶ receive, wake, take ─┼▶ settle          the next owners are in sync
     reports ──────┘                        └▶ pause, resume   too many members are dead
 
@@ -22,7 +23,13 @@ No more than a minority of the members may be removed as dead within one minute.
 the smaller side of a network partition could take over the entire ring if it happened to contain a
 majority of the voters. When the limit is exceeded, ring changes are paused until all dead members
 have rejoined. The pause also ends after one minute if only a minority of the members are still
-dead, because a node without a data directory never rejoins under its old ID.
+dead, because a node without a data directory never rejoins under its old ID. The members of one
+zone among three or more count as a minority however many they are, because machines may run
+different numbers of workers.
+
+If most of a slot's owners are known to have exited, and the remaining one has been dead for as long
+as it takes to replace a member, the slot is fenced (`epochs.py`). That happens when only two of
+three machines return from a power cut. Owners that merely appear dead never count as having exited.
 
 A slot settles (completes its migration) once all live owners in its next replica set have reported
 that they are in sync, provided that those owners form a quorum. The planner doesn't wait for an
@@ -38,6 +45,7 @@ Source: the health score comes from Lifeguard (arXiv:1707.00788).
 """
 
 from collections import deque
+from collections.abc import Collection, Iterable
 from math import inf
 
 import msgspec
@@ -48,6 +56,7 @@ from microos._base.types import NodeId, Revision, region_of
 from microos.ring.diagnostics import PlannerDiagnostic, RingRemovalsHeld
 from microos.ring.epochs import (
     REPLICAS,
+    FenceSlots,
     PauseRing,
     ProposeRingEpoch,
     ResumeRing,
@@ -57,7 +66,7 @@ from microos.ring.epochs import (
     is_valid_member,
 )
 from microos.ring.placement import digest
-from microos.ring.quorum import quorum_size, sources_needed
+from microos.ring.quorum import has_lost_majority, quorum_size
 from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, slot_set
 from microos.settings import RingSettings
@@ -110,7 +119,7 @@ class RingPlanner:
         self._views: dict[NodeId, RingMemberView] = {}
         self._score = 0
         self._missing: dict[NodeId, float] = {}
-        """The time since which each ring member has been absent from the gossip member table."""
+        """The time since which each member or owner has been absent from the member table."""
         self._owners: dict[ReplicaOwner, None] = {}
         """Every current or next owner of any slot."""
         self._reports: dict[ReplicaOwner, InSyncReport] = {}
@@ -123,8 +132,8 @@ class RingPlanner:
         """When this planner learned that the ring is paused."""
         self._removing: tuple[NodeId, ...] = ()
         """The dead members that the last proposed epoch left out of the ring."""
-        self._removed: deque[float] = deque()
-        """The times at which members were recently removed as dead."""
+        self._removed: deque[tuple[float, str]] = deque()
+        """The time and the zone of each member that was recently removed as dead."""
         self._settle_at = -inf
         """The earliest time to check again for slots whose migration has completed."""
         self._retry_at = -inf
@@ -164,7 +173,7 @@ class RingPlanner:
         if now < self._retry_at:
             self._wake_by(self._retry_at)
             return
-        self._command = self._propose(now) or self._settle(now)
+        self._command = self._propose(now) or self._fence(now) or self._settle(now)
         self._in_flight = self._command is not None
 
     @property
@@ -185,7 +194,11 @@ class RingPlanner:
         if state.number != self._state.number:
             self._epoch_at = now
             current = {member.node_id for member in state.members}
-            self._removed.extend(now for node_id in self._removing if node_id not in current)
+            self._removed.extend(
+                (now, member.zone)
+                for member in self._state.members
+                if member.node_id in self._removing and member.node_id not in current
+            )
             self._removing = ()
             self._plan = None
         if state.paused != self._state.paused:
@@ -210,10 +223,12 @@ class RingPlanner:
         return report.owner in self._owners or report.revision > self._state.revision
 
     def _update_missing(self, now: float) -> None:
+        nodes = [member.node_id for member in self._state.members]
+        nodes += [owner.node_id for owner in self._owners]
         self._missing = {
-            member.node_id: self._missing.get(member.node_id, now)
-            for member in self._state.members
-            if member.node_id not in self._views
+            node_id: self._missing.get(node_id, now)
+            for node_id in nodes
+            if node_id not in self._views
         }
 
     def _wake_by(self, time: float) -> None:
@@ -223,12 +238,12 @@ class RingPlanner:
 
     def _propose(self, now: float) -> ProposeRingEpoch | PauseRing | ResumeRing | None:
         state = self._state
-        dead = self._dead()
+        dead = self._dead(member.owner for member in state.members)
         limit = self._limit(now)
         if state.paused:
-            return ResumeRing() if self._may_resume(len(dead), limit, now) else None
+            return ResumeRing() if self._may_resume(dead, limit, now) else None
         due = self._due(dead, now)
-        if due and len(dead) + len(self._removed) > limit:
+        if due and len(dead) + len(self._removed) > limit and not self._is_one_zone(dead):
             self._diagnostics.append(RingRemovalsHeld(tuple(dead), limit))
             return PauseRing(PAUSE_REASON)
         members = self._members(due, now) or self._members(due, inf)
@@ -251,9 +266,13 @@ class RingPlanner:
         self._removing = tuple(due)
         return ProposeRingEpoch(state.number + 1, *plan, digest(plan[0], REPLICAS))
 
-    def _may_resume(self, dead: int, limit: int, now: float) -> bool:
+    def _may_resume(self, dead: Collection[NodeId], limit: int, now: float) -> bool:
         """Return whether the ring was paused by the planner and can now be resumed."""
-        if self._state.paused != PAUSE_REASON or dead > limit:
+        if self._state.paused != PAUSE_REASON:
+            return False
+        if self._is_one_zone(dead):
+            return True
+        if len(dead) > limit:
             return False
         # Wait out the removal window, because a previous leader may have removed members just
         # before the pause.
@@ -263,17 +282,27 @@ class RingPlanner:
             return False
         return True
 
-    def _dead(self) -> dict[NodeId, float]:
-        """Return the dead members, each with the time at which it was found dead."""
+    def _is_one_zone(self, dead: Collection[NodeId]) -> bool:
+        """Return whether the dead members share a zone that holds one replica of a slot at most."""
+        members = self._state.members
+        zones = {member.zone for member in members}
+        affected = {member.zone for member in members if member.node_id in dead}
+        if len(zones) < REPLICAS or len(affected) != 1:
+            return False
+        # Members of other zones that were just removed may be on the same side of a partition.
+        return all(zone in affected for _, zone in self._removed)
+
+    def _dead(self, owners: Iterable[ReplicaOwner]) -> dict[NodeId, float]:
+        """Return the nodes of the owners that appear dead, each with the time when that began."""
         found: dict[NodeId, float] = {}
-        for member in self._state.members:
-            view = self._views.get(member.node_id)
-            if member.owner in self._state.decommissioned:
+        for owner in owners:
+            view = self._views.get(owner.node_id)
+            if owner in self._state.decommissioned:
                 continue
             if view is None:
-                found[member.node_id] = self._missing[member.node_id]
+                found[owner.node_id] = self._missing[owner.node_id]
             elif view.state == "dead" and not self._is_outdated(view):
-                found[member.node_id] = view.since
+                found[owner.node_id] = view.since
         return found
 
     def _due(self, dead: dict[NodeId, float], now: float) -> list[NodeId]:
@@ -288,7 +317,7 @@ class RingPlanner:
 
     def _limit(self, now: float) -> int:
         """Return how many dead members may be removed within `REMOVAL_WINDOW`."""
-        while self._removed and self._removed[0] + REMOVAL_WINDOW <= now:
+        while self._removed and self._removed[0][0] + REMOVAL_WINDOW <= now:
             self._removed.popleft()
         return max(1, (len(self._state.members) + len(self._removed) - 1) // 2)
 
@@ -361,6 +390,28 @@ class RingPlanner:
 
     # Slots.
 
+    def _fence(self, now: float) -> FenceSlots | None:
+        """Return a command for the slots that wait in vain for the last of their owners."""
+        state = self._state
+        # Let a pending epoch go first. It drops the dead members from the next replica sets, which
+        # could otherwise not tolerate another failure.
+        if self._plan is not None or not state.decommissioned:
+            return None
+        absent = self._due(self._dead(self._owners), now)
+        if not absent:
+            return None
+        slots = []
+        for slot in state.joint():
+            former = state.current[slot]
+            remaining = [owner for owner in former if owner not in state.decommissioned]
+            if not remaining or not has_lost_majority(former, state.decommissioned):
+                continue
+            live = sum(map(self._is_live, state.next[slot]))
+            has_quorum = live >= quorum_size(len(state.next[slot]))
+            if has_quorum and all(owner.node_id in absent for owner in remaining):
+                slots.append(slot)
+        return FenceSlots(slot_set(slots), state.revision) if slots else None
+
     def _settle(self, now: float) -> SettleSlots | None:
         state = self._state
         joint = state.joint()
@@ -388,10 +439,7 @@ class RingPlanner:
             if is_awaited or have < quorum_size(len(replica_set)):
                 continue
             slots.append(slot)
-            former = state.current[slot]
-            if sum(owner not in state.decommissioned for owner in former) < sources_needed(
-                len(former)
-            ):
+            if has_lost_majority(state.current[slot], state.decommissioned):
                 lossy.append(slot)
         if not slots:
             return None
@@ -412,6 +460,7 @@ class RingPlanner:
         assert len(self._reports) <= REPORTS_MAX
         assert all(self._is_useful(report) for report in self._reports.values())
         assert list(self._owners) == list(self._state.owners())
-        assert list(self._removed) == sorted(self._removed)
+        removed_at = [time for time, _ in self._removed]
+        assert removed_at == sorted(removed_at)
         assert all(node_id not in self._views for node_id in self._missing)
         assert self._plan is None or self._plan_since <= self._plan_changed

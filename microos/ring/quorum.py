@@ -16,7 +16,9 @@ Ongaro's dissertation.
 
 from __future__ import annotations
 
-from microos.ring.ring import ReplicaOwner, ReplicaSets, distinct_owners
+from collections.abc import Container
+
+from microos.ring.ring import ReplicaOwner, ReplicaSet, ReplicaSets, distinct_owners
 
 
 def quorum_size(count: int) -> int:
@@ -27,6 +29,11 @@ def quorum_size(count: int) -> int:
 def sources_needed(count: int) -> int:
     """Return how many of `count` owners are needed to intersect every quorum."""
     return count - quorum_size(count) + 1
+
+
+def has_lost_majority(replica_set: ReplicaSet, decommissioned: Container[ReplicaOwner]) -> bool:
+    """Return whether a write could have been stored only on owners that are permanently dead."""
+    return sum(owner in decommissioned for owner in replica_set) >= quorum_size(len(replica_set))
 
 
 class QuorumTracker:

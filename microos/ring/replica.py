@@ -13,7 +13,8 @@ Owners report their ready replicas to the Raft leader, which then completes the 
 
 An owner always stores a newer unconditional write, even if the writer is using a different ring
 revision. If the slot's ownership has changed, the response indicates this, and the writer retries
-using the new ring.
+using the new ring. The exception is a writer whose ring predates the slot's reset (`epochs.py`),
+because it may be passing on a value from before the reset.
 
 A conditional write is rejected if the owner has promised a newer ballot or if the slot's ownership
 has changed. With versions serving as ballots, these rules implement leaderless per-key Paxos
@@ -99,6 +100,8 @@ class Replica:
             return []
         changed = [s for s in range(SLOTS) if ring.positions[s] != before.positions[s]]
         for slot in changed:
+            if ring.resets[slot] > before.revision and not self._has_last_copy(ring, slot):
+                self.store.drop(slot)
             if self._still_votes(ring, slot):
                 self.synced[slot] = None
             else:
@@ -116,6 +119,15 @@ class Replica:
         self._current_count = sum(self.me in ring.current(slot) for slot in range(SLOTS))
         return changed
 
+    def _has_last_copy(self, ring: Ring, slot: int) -> bool:
+        """Return whether this node was filled for a slot whose owners then all died.
+
+        Nobody was fenced in that case, and the entries are as recent as the dead owners' were.
+        """
+        old = self.ring
+        all_dead = all(owner in old.decommissioned for owner in old.current(slot))
+        return all_dead and slot in self.ready and ring.current(slot) == old.next(slot)
+
     def _still_votes(self, ring: Ring, slot: int) -> bool:
         """Return whether this node is an in-sync current owner of a slot that has changed.
 
@@ -128,6 +140,8 @@ class Replica:
             return False
         if ring.number == 1:
             return True  # No writes can precede the first ring epoch.
+        if ring.resets[slot] == ring.positions[slot]:
+            return True  # Writers ignore what this node acknowledged before it saw the reset.
         if not old or ring.number > self.ring.number + 1:
             return False
         if current == old[0]:
@@ -231,6 +245,9 @@ class Replica:
         ring, revision, positions = self.ring, request.revision, self.ring.positions
         codes = bytearray()
         for slot, name, entry in request.entries:
+            if revision < ring.resets[slot]:
+                codes.append(ReplicaCode.NEWER_SLOT)
+                continue
             rejection = self.write_entry(slot, name, entry, now, honors_promise=False)
             code = ReplicaCode.NEWER_SLOT if positions[slot] > revision else ReplicaCode.OK
             codes.append(code if rejection is None else code | rejection[0])
@@ -242,6 +259,8 @@ class Replica:
     def _write(self, request: KeyWriteRequest, now: float) -> ReplicaResponse:
         slot, name = request.slot, request.name
         code = self._code(slot, request.revision)
+        if request.revision < self.ring.resets[slot]:
+            return self._respond(code, now)
         newer = self.write_entry(slot, name, request.entry, now, honors_promise=request.repair)
         if newer is None:
             return self._respond(code, now)
@@ -396,6 +415,8 @@ class Replica:
     def _store_tombstones(self, request: StoreTombstonesRequest, now: float) -> ReplicaResponse:
         """Store tombstones, which must be replicated to every owner before they are purged."""
         code = self.purge_status(request.slot, request.revision)
+        if request.revision < self.ring.resets[request.slot]:
+            return self._respond(code, now)
         for name, entry in request.entries:
             rejection = self.write_entry(request.slot, name, entry, now, honors_promise=True)
             if rejection is not None and rejection[0] != ReplicaCode.NEWER_VERSION:

@@ -127,6 +127,10 @@ class Ring(msgspec.Struct, frozen=True):
     """Each owner's slots, in ascending order."""
     paused: str = ""
     """The reason why ring changes are paused, or an empty string if they aren't."""
+    resets: tuple[Revision, ...] = (Revision(0),) * SLOTS
+    """For each slot, the revision at which it last started over without its former owners, or 0.
+    Whatever a process stored, sent or acknowledged on an older ring is void (`epochs.py`).
+    """
 
     def current(self, slot: int) -> ReplicaSet:
         """Return the current replica set, which is empty before the first ring epoch."""
@@ -177,7 +181,7 @@ class Ring(msgspec.Struct, frozen=True):
             assert len(replica_sets) < 2 or replica_sets[0] != replica_sets[1]
             assert self.all_owners[slot] == distinct_owners(replica_sets)
             assert bool(replica_sets) == (self.positions[slot] > 0)
-            assert self.positions[slot] <= self.revision
+            assert self.resets[slot] <= self.positions[slot] <= self.revision
             for owner in self.all_owners[slot]:
                 holdings.setdefault(owner, []).append(slot)
         assert {owner: tuple(slots) for owner, slots in holdings.items()} == self.holdings

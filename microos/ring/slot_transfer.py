@@ -191,6 +191,9 @@ class SlotTransfer:
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
         self._pacer.finish(self, response, now)
+        reset = self.anti_entropy.replica.ring.resets[self.slot]
+        if response is not None and response.revision < reset:
+            response = None  # It describes entries that the reset has voided.
         self.handle(response, now)
 
     def handle(self, response: AnyRingResponse | None, now: float) -> None:

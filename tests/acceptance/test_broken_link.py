@@ -9,9 +9,7 @@ import pytest
 import trio
 
 import microos
-from microos.ring.ring import seed_of, slot_of
 from microos.testing._sim.network import BREAKAGES, LinkFault
-from tests.acceptance.test_client import start_client
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -129,43 +127,21 @@ def test_a_client_moves_on_from_the_member_that_it_cannot_reach(how: LinkFault) 
     )
 
 
-def test_a_member_that_misses_the_first_ring_fails_only_the_keys_that_it_coordinates() -> None:
+def test_a_member_that_misses_the_first_ring_catches_up_within_seconds() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        client, leader = await start_client(cluster, 3), cluster.leader()
-        while (member := followed(cluster, 3)) == leader:
-            cluster.crash(3)
-            client = await start_client(cluster, 3)
-        assert not client._kernel.ring.current()[0].revision
-        things = client.kv.bucket("things", int)
-        errors: dict[str, str] = {}
-
-        async def count(key: str) -> None:
-            try:
-                assert await things.incr(key, timeout=STALE_AFTER + 1.0) == 1
-            except microos.NoQuorumError as error:
-                errors[key] = str(error)
-
-        cluster.partition([member], [leader])
-        async with trio.open_nursery() as nursery:
-            for key in KEYS:
-                nursery.start_soon(count, key)
-
-        ring, seed = client._kernel.ring.current()[0], seed_of("things")
-        coordinators = {key: ring.current(slot_of(seed, key.encode()))[0].node_id for key in KEYS}
-        assert errors.keys() == {key for key in KEYS if coordinators[key] == cluster[member].id}
-        assert 0 < len(errors) < len(KEYS)
-        for key, message in errors.items():
-            assert f"hasn't formed yet on node {cluster[member].name};" in message
-            assert await things.get(key) is None
-            await things.put(key, 5)
+        leader = cluster.leader()
+        member = (leader + 1) % 3
+        assert not cluster[member]._kernel.ring.current()[0].revision
 
         # The link stays broken, but the third voter becomes the leader.
-        await cluster[member].wait_ready(cluster.settings.raft.dead_after)
-        for key in errors:
-            assert await things.incr(key) == 6
+        cluster.partition([member], [leader])
+        await cluster[member].wait_ready(6.0)
 
-    run_cluster(scenario, 4, first=3, settings=microos.Settings.lan())
+        things = cluster[(leader + 2) % 3].kv.bucket("things", int)
+        assert [await things.incr(key) for key in KEYS] == [1] * len(KEYS)
+
+    run_cluster(scenario, 3, settings=microos.Settings.lan())
 
 
 @pytest.mark.parametrize("fault", ["client isolated", "member isolated", "member's disk hangs"])

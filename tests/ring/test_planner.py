@@ -15,6 +15,7 @@ from microos._base.types import BootId, Incarnation, NodeId, Revision
 from microos.ring.diagnostics import PlannerDiagnostic, ReplicasLost, RingRemovalsHeld
 from microos.ring.epochs import (
     DecommissionOwners,
+    FenceSlots,
     PauseRing,
     ProposeRingEpoch,
     ResumeRing,
@@ -152,6 +153,30 @@ def ring_of(names: str) -> Leader:
     leader.run(3600.0)
     leader.commands.clear()
     return leader
+
+
+# Fencing.
+
+
+def test_the_machine_with_most_workers_is_fenced_and_replaced_without_a_pause() -> None:
+    leader = Leader()
+    for name, zone in zip("abcdef", "xyzzzz", strict=True):
+        leader.see(name, zone=zone)
+    leader.run(10.0)
+
+    leader.views.clear()
+    leader.see("a", boot=2, zone="x")
+    leader.see("b", boot=2, zone="y")
+    commands = leader.run(SETTINGS.replace_after + SETTINGS.batch_window_max)
+
+    assert [type(each) for each in commands] == [ProposeRingEpoch, ProposeRingEpoch, FenceSlots]
+    assert leader.state.owners() == (owner("a", 2), owner("b", 2))
+
+
+def test_the_state_machine_fences_no_slot_whose_majority_may_be_alive() -> None:
+    log = Log().propose("abc").propose("a2bc")
+
+    assert log.done(FenceSlots(slot_set(range(SLOTS)), log.state.revision)).count == 0
 
 
 # Batches.

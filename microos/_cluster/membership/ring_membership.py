@@ -191,6 +191,7 @@ class RingMembership:
             advert.cluster_version,
             self._membership.links.is_linked(member.node_id),
             health_of(member).phase == "draining",
+            advert.participate and not advert.in_sync_epoch,
         )
 
     def table(self) -> RingMemberTable:

@@ -37,6 +37,7 @@ class AutopilotDriver:
     node_id: NodeId
     consensus: RaftDriver
     members: Callable[[], dict[NodeId, MemberHealth]]
+    count_leaders: Callable[[], int]
 
     def __post_init__(self) -> None:
         self._notified = trio.Event()
@@ -113,4 +114,5 @@ class AutopilotDriver:
             dead_after=self.settings.dead_after,
             desired=self.settings.voters,
             log_replicas=self.settings.log_replicas,
+            leaders=self.count_leaders(),
         )

@@ -99,6 +99,7 @@ class MemberGroup:
             node_id=local.node_id,
             consensus=self.consensus,
             members=parts.members.adverts.group,
+            count_leaders=lambda: len(self.machines.tenures),
         )
 
     def _create_consensus(self, log: OpenLog) -> RaftDriver:
