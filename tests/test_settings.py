@@ -154,7 +154,7 @@ def test_environment_supports_every_kind_of_setting() -> None:
             "MICROOS_BOOTSTRAP": "solo",
             "MICROOS_EVENT__PLATFORM": "false",
             "MICROOS_SYNC__WAIT": "inf",
-            "MICROOS_NODE": "not a setting",
+            "MICROOS_TIMEOUT": "not a setting",
             "MICROOS_TOKEN": "not a setting",
             "PATH": "/bin",
         },

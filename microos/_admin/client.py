@@ -44,9 +44,9 @@ from microos._admin.operations import operations
 from microos._base import limits
 from microos._base.hashing import label_hash
 from microos._base.platform import ROOT, peer_user_id
-from microos._base.types import DEFAULT_NODE, Address, parse_address
+from microos._base.types import Address, parse_address
 from microos._net import wire
-from microos._net.local import NAME, sockets
+from microos._net.local import has_workers, socket_in, sockets
 from microos._net.network import bind_channel
 from microos._net.wire import Channel, FrameReader, WrongClusterError
 from microos._security.user_credential import (
@@ -80,6 +80,9 @@ if TYPE_CHECKING:
 TIMEOUT_GRACE = 1.0
 """Seconds to wait beyond the timeout, so that the node's more specific error can still arrive."""
 
+TAKEOVER_POLL_INTERVAL = 0.05
+"""Seconds between attempts to connect to a data directory whose member is restarting."""
+
 
 class ControlClient(AbstractContextManager["ControlClient"]):
     """A control connection to one node, usable as a context manager."""
@@ -96,9 +99,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         """Connect to a node.
 
         Args:
-            address: The HOST:PORT of any node, or the path of its Unix socket or data directory. If
-                empty, connect to a local node owned by the current user, falling back to
-                `DEFAULT_NODE`.
+            address: The HOST:PORT of any node, or the path of its Unix socket or data directory.
             cluster: The cluster label.
             timeout: Seconds to wait for the connection and for each response.
             secret: The cluster secret. Without it, only the nodes of the current user can be
@@ -112,7 +113,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             RemoteProtocolError: If the peer isn't a microos node.
             UnavailableError: If no node is reachable at the address.
         """
-        self.address = address or DEFAULT_NODE
+        self.address = address
         self.timeout = timeout
         self._token = token
         self._last_id = 0
@@ -341,12 +342,13 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
     """
     if "/" in address:
         path = Path(address)
-        return _connect_locally(path / NAME if path.is_dir() else path, timeout)
-    if not (address and has_secret):
+        if os.path.exists(path) and not os.path.isdir(path):
+            return _connect_locally(path, timeout)
+        return _connect_to_directory(path, timeout)
+    if not has_secret:
         for path in sockets(cluster, address):
             with suppress(UnavailableError):
                 return _connect_locally(path, timeout)
-    address = address or DEFAULT_NODE
     try:
         parsed = parse_address(address)
     except ValueError as error:
@@ -362,6 +364,25 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
             f"cannot connect to a node at {address}: {error.strerror or error}; start a node with "
             "microos-node, or specify a different address with --node HOST:PORT"
         ) from error
+
+
+def _connect_to_directory(directory: Path, timeout: float) -> socket.socket:
+    """Connect to the node in a data directory, waiting while one of its workers takes over."""
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            return _connect_locally(socket_in(directory), timeout)
+        except UnavailableError as error:
+            if isinstance(error.__cause__, PermissionError):
+                raise
+            if time.monotonic() > deadline or not has_workers(directory):
+                problem = "none is running there" if directory.exists() else "no such directory"
+                raise UnavailableError(
+                    f"cannot connect to a node in {directory.absolute()}: {problem}; start the "
+                    "application that uses this data directory, or correct MICROOS_DATA_DIR or "
+                    "MICROOS_NODE, in which a relative path starts at the working directory"
+                ) from error
+        time.sleep(TAKEOVER_POLL_INTERVAL)
 
 
 def _connect_remotely(address: Address, timeout: float) -> socket.socket:

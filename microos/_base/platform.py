@@ -218,6 +218,16 @@ def peer_user_id(sock: socket.socket) -> int | None:
     return None
 
 
+def peer_process_id(sock: socket.socket) -> int | None:
+    """Return the process at the other end of a Unix socket, or None if the system doesn't tell."""
+    with suppress(OSError):
+        if hasattr(socket, "SO_PEERCRED"):
+            found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            return int(_CREDENTIALS.unpack(found)[0])
+        return sock.getsockopt(0, 2)  # SOL_LOCAL and LOCAL_PEERPID, on macOS.
+    return None
+
+
 def interface_addresses() -> list[str]:
     """Return the primary IPv4 address of each network interface."""
     found = []

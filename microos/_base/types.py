@@ -41,6 +41,8 @@ SessionId = NewType("SessionId", int)
 FencingToken = NewType("FencingToken", int)
 """Identifies one grant of a lock. Tokens increase monotonically over the life of a cluster."""
 
+DEFAULT_CLUSTER = "local"
+
 DEFAULT_NODE = "127.0.0.1:7946"
 """The address that clients and the command line connect to by default."""
 

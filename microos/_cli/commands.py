@@ -17,7 +17,6 @@ from typing import Any
 from microos._admin.output import missing_notice
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
-from microos._base.types import DEFAULT_NODE
 from microos._base.version import microos_version
 from microos._cli import (  # noqa: F401
     access,
@@ -128,9 +127,7 @@ for _name, _summary in RUNNERS.items():
 
 @custom("leave")
 def leave(target: CommandTarget) -> None:
-    # If --node is omitted, use the default address rather than auto-discovery, which could
-    # decommission the wrong node.
-    with target._replace(node=target.node or DEFAULT_NODE).client() as client:
+    with target._replace(node=target.only_node()).client() as client:
         try:
             left = next(client.stream("leave"))
         except UnavailableError as error:

@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from microos._admin.client import ControlClient
+from microos._base.types import DEFAULT_CLUSTER
 from microos._cli.groups import Command
-from microos._cli.target import CommandTarget, click, completion_script, global_options
+from microos._cli.target import CommandTarget, click, completion_script, configured, global_options
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3
@@ -44,10 +45,10 @@ def _completer(read: Callable[[ControlClient, dict[str, Any]], Iterable[str]]) -
 
     def complete(context: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
         given = context.params
-        target = CommandTarget(
-            given.get("node") or "", given.get("cluster") or "local", TIMEOUT, False
-        )
         try:
+            node = given.get("node") or configured("node")
+            cluster = given.get("cluster") or configured("cluster", DEFAULT_CLUSTER)
+            target = CommandTarget(node, cluster, TIMEOUT, False)
             with context.scope(cleanup=False), target.client() as client:
                 names = dict.fromkeys(read(client, given))
         except (MicroosError, OSError):

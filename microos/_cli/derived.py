@@ -30,7 +30,6 @@ import msgspec
 from microos._admin.operations import operations
 from microos._admin.parameters import CliSyntax, parse_label
 from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter
-from microos._base.types import DEFAULT_NODE
 from microos._cli import completion
 from microos._cli.groups import Command, CommandGroup
 from microos._cli.target import (
@@ -144,7 +143,7 @@ def _build_command(
         if operation and operation.confirm:
             is_confirmed = arguments.pop("yes")
             if not is_confirmed and operation.confirm_if(arguments):
-                confirm(operation.confirm.format(node=target.node or DEFAULT_NODE, **arguments))
+                confirm(operation.confirm.format(node=target.only_node(), **arguments))
         if own and own.callback:
             code: int | None = own.callback(target, **arguments)
             return code

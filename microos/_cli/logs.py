@@ -13,7 +13,7 @@ from microos._admin.output import StderrNotice, missing_notice
 from microos._base.limits import LOG_RECENT_MAX
 from microos._cli import completion
 from microos._cli.derived import custom
-from microos._cli.target import CommandTarget, address_type, click, write
+from microos._cli.target import CommandTarget, address_type, click, configured, write
 from microos._net.local import NAME
 from microos.errors import RejectedError, UnavailableError
 
@@ -31,7 +31,7 @@ def _split_node_option(context: click.Context, _: click.Parameter, values: tuple
     filter. A value is treated as an address if it contains a colon or a slash, or if it names a
     data directory.
     """
-    address = os.environ.get("MICROOS_NODE", "")
+    address = configured("node")
     for value in values:
         is_address = not value or ":" in value or "/" in value
         if is_address or _is_data_directory(value):

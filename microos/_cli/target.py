@@ -20,14 +20,20 @@ from microos._admin.operations import operations
 from microos._admin.output import Output, StderrNotice, TextTable, missing_notice, render_by_shape
 from microos._admin.parameters import parse_duration
 from microos._admin.registry import REQUIRED
-from microos._base.types import DEFAULT_NODE, parse_address
+from microos._base.fields import FieldValidationError, convert_field, setting_types
+from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE, parse_address
 from microos._cli.secrets import read_secret
+from microos._net.local import nearby_sockets
 from microos._security.keyring import Keyring, parse_keys
 from microos._telemetry.log_record import escape_for_terminal
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import MicroosError, SettingsError, UnavailableError
+from microos.settings import Settings
+from microos.settings._sources import read_environment, read_file
 
 TIMEOUT = 5.0
 SECRET = "microos.secret"
+
+_SETTING_TYPES = setting_types(Settings)
 
 
 class CommandTarget(NamedTuple):
@@ -47,11 +53,26 @@ class CommandTarget(NamedTuple):
             secret=click.get_current_context().meta[SECRET],
             token=os.environ.get("MICROOS_TOKEN", ""),
         )
-        *others, last = self.node.split(",")
+        *others, last = self._nodes()
         for node in others:
             with suppress(UnavailableError):
                 return connect(node)
         return connect(last)
+
+    def only_node(self) -> str:
+        """Return the node for a command that changes it, and so must not settle for another."""
+        return self.node or _data_directory() or DEFAULT_NODE
+
+    def _nodes(self) -> list[str]:
+        """Return the nodes to try, by the rule in `_startup/destination.py`."""
+        if self.node:
+            return [each or DEFAULT_NODE for each in self.node.split(",")]
+        # A member's data directory and its seeds name the same cluster, and the socket in the
+        # directory needs no secret.
+        named = [_data_directory(), *configured("seeds", ())]
+        if any(named):
+            return [each for each in named if each]
+        return [*map(str, nearby_sockets(self.cluster)), DEFAULT_NODE]
 
     def call(self, name: str, /, **arguments: Any) -> Any:
         """Return the result of an admin operation."""
@@ -101,6 +122,28 @@ class CommandTarget(NamedTuple):
     def show(self, result: Any, text: str) -> None:
         """Print `result` as JSON with `--json`, and `text` otherwise."""
         write([msgspec.json.encode(result) if self.as_json else text])
+
+
+def configured(name: str, default: Any = "") -> Any:
+    """Return a setting from the environment or `microos.toml`.
+
+    The other settings aren't validated, because they describe a node rather than this command.
+    """
+    errors: list[str] = []
+    given = read_file(None, errors) | read_environment(os.environ, _SETTING_TYPES)
+    if not errors and name in given:
+        try:
+            return convert_field(name, _SETTING_TYPES[name], given[name]) or default
+        except FieldValidationError as error:
+            errors.append(str(error))
+    if errors:  # The file may name a cluster, so don't carry on without it.
+        raise SettingsError(errors)
+    return default
+
+
+def _data_directory() -> str:
+    directory = configured("data_dir", None)
+    return "" if directory is None else str(directory.absolute())
 
 
 def defaults(name: str) -> dict[str, Any]:
@@ -204,17 +247,16 @@ def global_options(*, inert: bool = False) -> list[click.Option]:
             "--node",
             metavar="HOST:PORT",
             type=address_type,
-            envvar="MICROOS_NODE",
-            default="",
+            default=partial(configured, "node"),
             help="Address or data directory of the node to connect to, or a comma-separated list "
-            f"to try in order. Default: $MICROOS_NODE, your local node, or {DEFAULT_NODE}.",
+            "to try in order. Default: $MICROOS_NODE, $MICROOS_DATA_DIR or $MICROOS_SEEDS, also "
+            f"from microos.toml; otherwise the current project's node, or {DEFAULT_NODE}.",
         ),
         option(
             "--cluster",
             metavar="LABEL",
-            envvar="MICROOS_CLUSTER",
-            default="local",
-            help="Cluster label. Default: $MICROOS_CLUSTER, or local.",
+            default=partial(configured, "cluster", DEFAULT_CLUSTER),
+            help="Cluster label. Default: $MICROOS_CLUSTER, the one in microos.toml, or local.",
         ),
         option(
             "--timeout",
@@ -246,7 +288,7 @@ def confirm(warning: str) -> None:
 
 def _store_secret(context: click.Context, _: click.Parameter, path: str | None) -> None:
     """Store the secret in the click context, so that commands don't have to pass it around."""
-    secret = os.environ.get("MICROOS_SECRET") if path is None else read_secret(path)
+    secret = configured("secret") if path is None else read_secret(path)
     context.meta[SECRET] = secret or None
 
 

@@ -5,6 +5,10 @@
     $TMPDIR/microos-UID/LABEL-HOST:PORT          if XDG_RUNTIME_DIR is unset or too long
     /tmp/microos-UID/LABEL-HOST:PORT             if TMPDIR is also unset or too long
 
+If the data directory can't hold a socket, `control.sock` is a symlink to one of the others. Beside
+each of those, the symlink `project-LABEL-HOST:PORT` leads to the project that the node was started
+in, which is how a command that names no node finds the one that it means.
+
 LABEL is the hash of the cluster label. The last three directories are accessible only to their
 owner, so the CLI can trust any sockets that it finds there. On Linux, `system.py` additionally
 checks the peer's credentials.
@@ -12,19 +16,26 @@ checks the peer's credentials.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import socket
 from contextlib import suppress
-from math import inf
 from pathlib import Path
 
 from microos._base.forks import close_in_children
 from microos._base.hashing import label_hash
-from microos._base.platform import SOCKET_PATH_MAX
-from microos._base.types import DEFAULT_NODE
+from microos._base.platform import SOCKET_PATH_MAX, peer_process_id
+from microos._base.test_runs import is_running_tests
+from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE
 from microos._security.user_credential import is_private, make_private
 
 NAME = "control.sock"
+
+WORKERS_DIRECTORY = "workers"
+"""Where the processes that share a data directory register (`_cluster/workers/siblings.py`)."""
+
+PROJECT_FILES = ("microos.toml", "pyproject.toml", "manage.py")
+"""The files that mark the root of a project."""
 
 LONGEST_ENTRY = "01234567-[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535"
 """The longest file name of a socket whose node advertises an IP address."""
@@ -46,14 +57,28 @@ class LocalSocket:
     def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
         self._files: list[Path] = []
         entry = _entry(cluster, address)
-        if data_dir is not None:
-            path = Path(data_dir).absolute() / NAME
-            # Binding fails if the path is too long or the file system doesn't support sockets.
+        self.socket = self._listen(entry, data_dir)
+        with suppress(OSError):
+            link = private_directory(entry) / f"project-{entry}"
+            link.unlink(missing_ok=True)  # A killed node of another project may have left it.
+            if not is_running_tests():  # A command must not mistake this node for the application.
+                self._link(link, _project_of(Path.cwd()))
+
+    def _listen(self, entry: str, data_dir: str | Path | None) -> socket.socket:
+        if data_dir is None:
+            return self._bind(private_directory(entry) / entry)
+        path = Path(data_dir).absolute() / NAME
+        try:
+            bound = self._bind(path)
+        except OSError:  # The path is too long, or the file system doesn't support sockets.
+            private = private_directory(entry) / entry
+            bound = self._bind(private)
             with suppress(OSError):
-                self.socket = self._bind(path)
-                self._link(entry, path)
-                return
-        self.socket = self._bind(private_directory(entry) / entry)
+                self._link(path, private)
+        else:
+            with suppress(OSError):
+                self._link(private_directory(entry) / entry, path)
+        return bound
 
     def _bind(self, path: Path) -> socket.socket:
         path.unlink(missing_ok=True)  # Remove any stale socket left by a killed process.
@@ -70,16 +95,13 @@ class LocalSocket:
         close_in_children(bound, socket.socket.close)
         return bound
 
-    def _link(self, entry: str, path: Path) -> None:
-        """Add a symlink so that the CLI can find the socket without an explicit `--node` path."""
-        with suppress(OSError):
-            link = private_directory(entry) / entry
-            link.unlink(missing_ok=True)
-            link.symlink_to(path)
-            self._files.append(link)
+    def _link(self, link: Path, target: Path) -> None:
+        link.unlink(missing_ok=True)
+        link.symlink_to(target)
+        self._files.append(link)
 
     def close(self) -> None:
-        """Remove the socket file and its symlink. The listener closes the socket itself."""
+        """Remove the socket file and its symlinks. The listener closes the socket itself."""
         for path in self._files:
             with suppress(OSError):
                 path.unlink()
@@ -90,26 +112,85 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
 
     Args:
         address: The address of one node, as shown by `microos members`. By default, all nodes are
-            listed, starting with the current project's `microos dev`, the node on the default port,
-            and then any nodes whose data directory is inside the working directory.
+            listed.
     """
-    if address:
-        return [
-            path
-            for directory in _private_directories()
-            if (path := directory / _entry(cluster, address)).exists()
-        ]
-    found = [
-        path
-        for directory in _private_directories()
-        for path in directory.glob(_entry(cluster, "*"))
-    ]
-    port = DEFAULT_NODE[DEFAULT_NODE.index(":") :]
+    found = []
+    for directory in _private_directories():
+        if not address:
+            found += sorted(directory.glob(_entry(cluster, "*")))
+        elif (path := directory / _entry(cluster, address)).exists():
+            found.append(path)
+    return found
+
+
+def nearby_sockets(cluster: str) -> list[Path]:
+    """Return the sockets to try if nothing names a node, best first.
+
+    These are the nodes of the project around the working directory, and the one on the default
+    port. Any other node belongs to another project, unless a label was chosen that names it.
+    """
+    project = None
+    with suppress(OSError):
+        project = _project_of(Path.cwd())
     dev = _entry(cluster, _dev_address())
-    return sorted(
-        found,
-        key=lambda path: (path.name != dev, not path.name.endswith(port), _depth(path), path.name),
-    )
+    default_port = DEFAULT_NODE[DEFAULT_NODE.index(":") :]
+
+    def clues(path: Path) -> tuple[bool, bool, bool]:
+        return path.name == dev, project in _projects_of(path), path.name.endswith(default_port)
+
+    found = [path for path in sockets(cluster) if cluster != DEFAULT_CLUSTER or any(clues(path))]
+    return sorted(found, key=clues, reverse=True)
+
+
+def socket_in(directory: Path) -> Path:
+    """Return a path by which to connect to the socket of a data directory."""
+    return _behind_symlink(directory / NAME)
+
+
+def _behind_symlink(path: Path) -> Path:
+    # The symlink's own path may be too long for a socket address.
+    with suppress(OSError):
+        return path.readlink()
+    return path
+
+
+def listener_pid(path: Path) -> int | None:
+    """Return the process that listens on a socket, 0 if it is unknown, or None if none does."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(1.0)
+        probe.connect(str(_behind_symlink(path)))
+        return peer_process_id(probe) or 0
+    return None
+
+
+def has_workers(directory: Path) -> bool:
+    """Return whether a worker is using a data directory, and will therefore run its member."""
+    with suppress(OSError):
+        for path in (directory / WORKERS_DIRECTORY).iterdir():
+            with suppress(FileNotFoundError), path.open("rb") as registration:
+                try:
+                    fcntl.flock(registration, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    return True
+    return False
+
+
+def is_project(directory: Path) -> bool:
+    """Return whether a directory is the root of a project."""
+    return any(os.path.exists(directory / name) for name in PROJECT_FILES)
+
+
+def _project_of(directory: Path) -> Path:
+    return next(filter(is_project, (directory, *directory.parents)), directory)
+
+
+def _projects_of(entry: Path) -> list[Path]:
+    """Return the project that a node was started in, and the one that holds its data directory."""
+    found = []
+    with suppress(OSError):
+        found.append(entry.with_name(f"project-{entry.name}").readlink())
+        found.append(_project_of(entry.readlink().resolve().parent.parent))
+    return found
 
 
 def _dev_address() -> str:
@@ -119,18 +200,6 @@ def _dev_address() -> str:
             with suppress(OSError, ValueError):
                 return (directory / DEV_ADDRESS_FILE).read_text()
     return ""
-
-
-def _depth(path: Path) -> float:
-    """Return how deeply a node's data directory is nested in the working directory.
-
-    Returns infinity if the data directory is outside the working directory. Embedded nodes listen
-    on random ports, so the data directory's location is the only way to tell which node belongs to
-    the current project.
-    """
-    with suppress(OSError, ValueError):
-        return len(path.readlink().resolve().relative_to(Path.cwd()).parts)
-    return inf
 
 
 def _entry(cluster: str, address: str) -> str:

@@ -1,41 +1,141 @@
-"""Opens a client when MICROOS_NODE names a data directory rather than an address."""
+"""Opens a client of a node on this machine, whose port is random and changes when it restarts.
+
+The node's control socket is the only thing that stays in place, so the client asks there for the
+address, and asks again whenever it has lost its cluster.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import trio
 
 from microos._admin.client import ControlClient
+from microos._base.test_runs import is_running_tests
+from microos._base.types import DEFAULT_NODE, parse_address
+from microos._cluster.kernel import Kernel
 from microos._execution.portal.front_ends import AdapterFactory
+from microos._net.local import listener_pid, nearby_sockets
+from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.errors import NoMemberError, UnavailableError, UncertainError
+from microos._startup.destination import is_directory
+from microos._startup.isolation import is_part_of_test
+from microos.errors import MicroosError, NoMemberError, SettingsError
+from microos.settings import Settings
 
-CONTROL_TIMEOUT = 2.0
-"""Seconds to wait for the member to report its address."""
+TIMEOUT = 10.0
+"""Seconds to wait for a node that is known to be running, which allows for a takeover."""
+
+WITNESS_TIMEOUT = 1.0
+"""Seconds to wait for a node that the client doesn't depend on."""
+
+FOLLOW_INTERVAL = 0.5
+"""Seconds between checks of whether the client has lost its cluster."""
+
+OpenNode = Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]
 
 
 @asynccontextmanager
 async def open_through_directory(
-    path: str,
-    cluster: str,
-    reopen: Callable[..., Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]],
+    nodes: Sequence[str],
+    settings: Settings,
+    open_with: Callable[..., OpenNode],
     make_adapter: AdapterFactory,
 ) -> AsyncIterator[Node]:
-    """Open a client of the member that holds a data directory, whose port may be random."""
-
-    def ask_address() -> str:
-        with ControlClient(path, cluster=cluster, timeout=CONTROL_TIMEOUT) as control:
-            return str(control.call("status")["address"])
-
-    try:
-        address = await trio.to_thread.run_sync(ask_address)
-    except (UnavailableError, UncertainError) as error:
-        raise NoMemberError(
-            f"no node of this user responds in {path}; start the application that uses this data "
-            "directory, or set MICROOS_NODE to a node's HOST:PORT"
-        ) from error
-    async with reopen(member=address, member_dir=Path(path))(make_adapter) as node:
+    """Open a client of the first of `nodes` that is running or, without any, of a nearby node."""
+    find = partial(_find_seeds, nodes, settings.cluster)
+    seeds, directory = await trio.to_thread.run_sync(find, abandon_on_cancel=True)
+    options: dict[str, Any] = {}
+    if directory is not None:
+        options["connect_timeout"] = TIMEOUT
+        if nodes:
+            options["credential_dir"] = directory
+    async with open_with(settings.replace(seeds=seeds), **options)(make_adapter) as node:
+        if directory is not None:
+            kernel = features_of(node).kernel
+            kernel.tasks.spawn(partial(_follow, kernel, find))
         yield node
+
+
+def _find_seeds(nodes: Sequence[str], cluster: str) -> tuple[list[str], Path | None]:
+    """Return the addresses to join, and the directory in which one of them was found, if any."""
+    addresses = [each for each in nodes if not is_directory(each)]
+    failure = None
+    for path in filter(is_directory, nodes or _nearby_nodes(cluster)):
+        try:
+            with ControlClient(path, cluster=cluster, timeout=TIMEOUT) as control:
+                address = str(control.call("status")["address"])
+        except MicroosError as error:
+            failure = error
+        else:
+            return list(dict.fromkeys([address, *addresses])), Path(path)
+    if addresses:
+        return addresses, None
+    if nodes:
+        raise NoMemberError(f"the client could not find its cluster: {failure}") from failure
+    if is_running_tests():
+        raise NoMemberError(
+            "the client could not find a cluster: a test joins only the nodes that it has started "
+            "or named itself, not those in an inherited MICROOS_* variable or microos.toml; start "
+            "some with `microos.testing`, and pass seeds=[...] or set MICROOS_NODE in the test",
+            reason="none_usable",
+        )
+    return [DEFAULT_NODE], None
+
+
+def _nearby_nodes(cluster: str) -> list[str]:
+    paths = nearby_sockets(cluster)
+    if is_running_tests():
+        paths = [path for path in paths if is_part_of_test(listener_pid(path) or 0)]
+    return [str(path) for path in paths]
+
+
+async def _follow(kernel: Kernel, find: Callable[[], tuple[list[str], Path | None]]) -> None:
+    """Give the client the node's new address after a restart.
+
+    If the address belongs to another cluster by then, the handshake rejects it.
+    """
+    clock = kernel.runtime.clock
+    known = [parse_address(seed) for seed in kernel.settings.seeds]
+    while True:
+        await clock.sleep_until(clock.now() + FOLLOW_INTERVAL)
+        if kernel.members.with_log() and not kernel.log.is_stale:
+            continue
+        with suppress(NoMemberError):  # The client already reports that it has no cluster.
+            seeds, _ = await trio.to_thread.run_sync(find, abandon_on_cancel=True)
+            found = [parse_address(seed) for seed in seeds]
+            added = [each for each in found if each not in known]
+            removed = [each for each in known if each not in found]
+            kernel.members.update_seeds(added, removed)
+            known = found
+
+
+async def check_witnesses(witnesses: Sequence[str], settings: Settings, cluster_id: str) -> None:
+    """Raise `SettingsError` if MICROOS_NODE and the seeds lead to different clusters.
+
+    A witness that doesn't respond contradicts nothing, and mustn't make the seeds less available.
+    """
+
+    def cluster_of(node: str) -> str:
+        with (
+            suppress(MicroosError),
+            ControlClient(
+                node, cluster=settings.cluster, timeout=WITNESS_TIMEOUT, secret=settings.secret
+            ) as control,
+        ):
+            return str(control.call("status")["cluster"])
+        return ""
+
+    for node in witnesses:
+        found = await trio.to_thread.run_sync(cluster_of, node, abandon_on_cancel=True)
+        if found and found != cluster_id:
+            raise SettingsError(
+                [
+                    f"node: MICROOS_NODE names {node}, which belongs to another cluster than the "
+                    f"seeds {', '.join(settings.seeds)}; unset the one that you didn't mean"
+                ]
+            )

@@ -2,8 +2,9 @@
 
 A node starts in these steps, each of which is a function or a call in this module:
 
-1. `opener` validates the arguments and settles the settings, in the caller's thread. With asyncio
-   or threads, the rest runs in a new thread (`_execution/portal/node_thread.py`).
+1. `opener` validates the arguments and settles the settings, which includes finding the cluster
+   (`destination.py`), in the caller's thread. With asyncio or threads, the rest runs in a new
+   thread (`_execution/portal/node_thread.py`).
 2. `_open_on_this_machine` locks the data directory, or finds the sibling worker that has, chooses
    the node's address, and creates the `Runtime`: the real clock, network and disk.
 3. `open_in_runtime` builds the node. The simulator enters here, with a runtime of its own.
@@ -22,7 +23,6 @@ shutdown (`_cluster/shutdown/sequence.py`).
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import (
     AsyncIterator,
@@ -66,6 +66,8 @@ from microos._node.features import Features
 from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._security.access import POLICY_LOAD_TIMEOUT
+from microos._startup.destination import find_cluster, is_directory
+from microos._startup.isolation import without_application
 from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
 from microos._storage.system import SystemDisk, borrow_directory
@@ -128,10 +130,10 @@ def open(
     Args:
         services: The services that this node provides.
         seeds: The `HOST:PORT` addresses of some nodes in the cluster. Use the same list on every
-            node. Defaults to `settings.seeds`. Without any seeds, the node bootstraps a new cluster
-            or joins its application's other workers. Processes count as workers of the same
-            application if they share a `data_dir` or, when none is set, have the same parent
-            process and service names.
+            node. Defaults to `settings.seeds`. Without any seeds, the node joins `settings.node` as
+            a client, or joins its application's other workers, or else bootstraps a new cluster.
+            Processes count as workers of the same application if they share a `data_dir` or, when
+            none is set, have the same parent process and service names.
         settings: The node's settings. Defaults to `Settings.load()`, which reads `microos.toml` and
             the environment.
         middleware: Functions that wrap calls, attempts and handlers, outermost first. Decorate one
@@ -142,9 +144,9 @@ def open(
             logger `microos`. If the callback raises, the node logs the error once, counts it under
             `observe.failures` in `statistics()`, and carries on.
         client: If true, open the node in client mode: it stores no keys and never votes, and is
-            removed from the member list when it stops. A client without seeds joins the node named
-            by MICROOS_NODE (an address, or a data directory such as `./data`), or else
-            127.0.0.1:7946. Defaults to false.
+            removed from the member list when it stops. A client without seeds joins the node that
+            `settings.node` (MICROOS_NODE) names, or else the one in `settings.data_dir`. If neither
+            is set, it looks for the project's node, and then at 127.0.0.1:7946. Defaults to false.
 
     Raises:
         NoMemberError: If the node is a client without seeds and no member responds. A client with
@@ -175,6 +177,9 @@ class _OpenRequest:
     observe: Callable[[str, object], None]
     must_connect: bool
     """Whether to fail if no member responds, as a client without seeds does."""
+    connect_timeout: float
+    witnesses: Sequence[str]
+    """The nodes that must belong to the cluster of the seeds (`destination.py`)."""
     may_share: bool
     """Whether the application's other processes may share the node's directory."""
     key_store: OpenKeyStore | None
@@ -192,7 +197,6 @@ def opener(
     client: bool,
     *,
     may_share: bool = True,
-    member: str = "",
     member_dir: Path | None = None,
     key_store: OpenKeyStore | None = None,
 ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
@@ -200,8 +204,7 @@ def opener(
 
     Args:
         may_share: Whether the application's other processes may share the node's directory.
-        member: The node that a client without seeds joins. Defaults to MICROOS_NODE.
-        member_dir: The data directory in which `member` was found.
+        member_dir: The data directory of the application, if this is one of its task processes.
         key_store: Holds the credential of an untrusted client that has no data directory.
     """
     for service in services:
@@ -219,43 +222,57 @@ def opener(
     else:
         chosen = settings.replace(**given)
     was_networked = is_networked(settings or chosen)
-    must_connect = False
-    credential_dir = member_dir or chosen.data_dir  # A client's settings lose their `data_dir`.
-    if chosen.client:
-        must_connect = not chosen.seeds and chosen.join_token is None
-        if chosen.join_token is not None and chosen.data_dir is not None:
+    if seeds:
+        chosen = chosen.replace(node="")
+    chosen = without_application(chosen, keep=given)
+    destination = find_cluster(chosen, has_services=bool(services), is_daemon=not may_share)
+    chosen = destination.settings
+    if chosen.client and chosen.data_dir is not None:
+        if chosen.join_token is not None:
             key_store = partial(borrow_directory, chosen.data_dir / "client")
-        elif chosen.data_dir is not None and (chosen.data_dir / "client" / FILE).exists():
+        elif (chosen.data_dir / "client" / FILE).exists():
             raise SettingsError(
                 [
                     f"join_token: must be set, because {chosen.data_dir} holds the credential of a "
                     "client that joined with a token; keep using that token even after it is spent"
                 ]
             )
-        member = member or os.environ.get("MICROOS_NODE", "")  # det: only without seeds
-        if must_connect and "/" in member:
-            # This loads the command line's client, and with it every admin operation.
-            from microos._startup.directory_client import open_through_directory
-
-            reopen = partial(opener, services, (), chosen, middleware, observe, client)
-            return partial(open_through_directory, member, chosen.cluster, reopen)
-        chosen = client_settings(chosen, member)
-    if is_networked(chosen) and not was_networked:
-        # The preset was chosen before the seeds were known.
-        chosen = with_lan_preset(chosen)
-    chosen.validate()
     check_system()
-    request = _OpenRequest(
-        settings=chosen,
-        services=services,
-        middleware=middleware,
-        observe=_make_observer(observe),
-        must_connect=must_connect,
-        may_share=may_share,
-        key_store=key_store,
-        credential_dir=credential_dir,
-    )
-    return partial(_open_on_this_machine, request)
+
+    def open_with(
+        settings: Settings,
+        credential_dir: Path | None = member_dir or chosen.data_dir,
+        connect_timeout: float = CONNECT_TIMEOUT,
+    ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
+        if settings.client:
+            settings = client_settings(settings)
+        if is_networked(settings) and not was_networked:
+            # The preset was chosen before the seeds were known.
+            settings = with_lan_preset(settings)
+        settings.validate()
+        request = _OpenRequest(
+            settings=settings,
+            services=services,
+            middleware=middleware,
+            observe=_make_observer(observe),
+            must_connect=destination.nodes is not None,
+            connect_timeout=connect_timeout,
+            witnesses=destination.witnesses,
+            may_share=may_share,
+            key_store=key_store,
+            credential_dir=credential_dir,
+        )
+        return partial(_open_on_this_machine, request)
+
+    nodes = destination.nodes
+    if nodes is None:
+        return open_with(chosen)
+    if nodes and not any(map(is_directory, nodes)):
+        return open_with(chosen.replace(seeds=nodes))
+    # This loads the command line's client, and with it every admin operation.
+    from microos._startup.directory_client import open_through_directory
+
+    return partial(open_through_directory, nodes, chosen, open_with)
 
 
 def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
@@ -593,29 +610,34 @@ async def _wait_for_cluster(
 ) -> None:
     """Wait briefly for the node to join its cluster, so that it is usable immediately."""
     if request.settings.client:
-        await _connect(features, request.settings, must_connect=request.must_connect)
+        await _connect(features, request)
     elif is_extra_worker:
         timeout = CONNECT_TIMEOUT if request.settings.seeds else SIBLING_TIMEOUT
         with suppress(NoQuorumError):  # The node logs what it is waiting for.
             await features.kernel.readiness.wait_ready(timeout)
     else:
         await _join(features.kernel)
+    if request.witnesses and (cluster_id := features.kernel.local.cluster_id):
+        from microos._startup.directory_client import check_witnesses
+
+        await check_witnesses(request.witnesses, request.settings, cluster_id.hex())
 
 
-async def _connect(features: Features, settings: Settings, *, must_connect: bool) -> None:
+async def _connect(features: Features, request: _OpenRequest) -> None:
     """Wait for a client to find the cluster.
 
     Raises:
         NoMemberError: If `must_connect` is set and no member responded in time.
     """
     try:
-        await features.kernel.readiness.wait_ready(CONNECT_TIMEOUT)
+        await features.kernel.readiness.wait_ready(request.connect_timeout)
         await features.auth_driver.own_token.wait_tried(POLICY_LOAD_TIMEOUT)
     except NoQuorumError as error:
-        if must_connect:
+        if request.must_connect:
             start = (
-                "start a local node with `microos-node`, or "
-                if settings.seeds == (DEFAULT_NODE,)
+                "start a local node with `microos-node`, set MICROOS_DATA_DIR to your "
+                "application's data directory, or "
+                if request.settings.seeds == (DEFAULT_NODE,)
                 else ""
             )
             raise NoMemberError(

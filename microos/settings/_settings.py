@@ -30,7 +30,7 @@ from microos._base.fields import (
     unknown_field_error,
 )
 from microos._base.types import (
-    DEFAULT_NODE,
+    DEFAULT_CLUSTER,
     PortRange,
     is_loopback_host,
     is_remote_ip,
@@ -55,7 +55,6 @@ from microos.settings._sync import SyncSettings, validate_sync
 from microos.settings._task import TaskSettings
 from microos.settings._trace import TraceSettings
 
-_DEFAULT_CLUSTER = "local"
 _SEEDS_MAX = 64
 
 _Secret = Annotated[str | None, SECRET]
@@ -101,7 +100,13 @@ class Settings(Section, frozen=True, kw_only=True):
 
     seeds: tuple[str, ...] = ()
     """The HOST:PORT addresses of the seed nodes, which are contacted to join the cluster. Use the
-    same list on every node. If the list is empty, the node bootstraps a new cluster.
+    same list on every node. Without seeds, `node` or `data_dir` names the cluster.
+    """
+
+    node: str = ""
+    """A running node whose cluster to join, as HOST:PORT or as the path of its data directory, or a
+    comma-separated list of them. A process that has no seeds joins it as a client, and fails if it
+    isn't running. The `microos` command connects to it.
     """
 
     bootstrap: Literal["seeds", "solo", "join", "tokens"] = "seeds"
@@ -116,7 +121,7 @@ class Settings(Section, frozen=True, kw_only=True):
     With 0, each seed must stand for one node. It has no effect once the cluster exists.
     """
 
-    cluster: str = _DEFAULT_CLUSTER
+    cluster: str = DEFAULT_CLUSTER
     """The cluster's label. Nodes with different labels ignore each other."""
 
     secret: _Secret = None
@@ -138,7 +143,8 @@ class Settings(Section, frozen=True, kw_only=True):
     replicate the Raft log, and it is removed from the member list as soon as it stops. Use client
     mode for scripts, and for services that leave storage and voting to dedicated nodes. Clients
     ignore `bootstrap`. A client with a `join_token` is untrusted, and keeps the
-    credential that its workers share in `data_dir`; other clients ignore `data_dir`.
+    credential that its workers share in `data_dir`. A client without seeds joins the node that is
+    running in `data_dir`.
     """
 
     data_dir: Path | None = None
@@ -257,6 +263,8 @@ class Settings(Section, frozen=True, kw_only=True):
             **read_environment(variables, _SETTING_TYPES),
             **flatten(arguments, "argument"),
         }
+        if arguments.get("seeds") and "node" not in arguments:
+            given.pop("node", None)  # Both name a cluster, and arguments take precedence.
         settings = _apply_to_preset(given, errors)
         errors += settings._validation_errors()
         if errors:
@@ -310,16 +318,9 @@ class Settings(Section, frozen=True, kw_only=True):
 # What follows from the settings. These aren't methods, because they aren't part of the public API.
 
 
-def client_settings(settings: Settings, member: str) -> Settings:
-    """Adapt the settings to client mode, joining `member` if no seeds are set."""
+def client_settings(settings: Settings) -> Settings:
+    """Adapt the settings to client mode."""
     seeds = with_join_token(settings).seeds
-    if not seeds:
-        seeds = tuple((member or DEFAULT_NODE).split(","))
-        try:
-            for seed in seeds:
-                parse_address(seed)
-        except ValueError as error:
-            raise SettingsError([f"MICROOS_NODE: {error}"]) from error
     return settings.replace(
         client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
     )
@@ -616,10 +617,10 @@ def _validate_exposure(settings: Settings, action: str, name: str = "bind") -> I
             f"{name}: {action} requires a cluster secret; generate one with `microos keygen` and "
             f"set MICROOS_SECRET on every node{alternative}"
         )
-    if settings.cluster == _DEFAULT_CLUSTER and settings.join_token is None:
+    if settings.cluster == DEFAULT_CLUSTER and settings.join_token is None:
         yield (
             f"cluster: {action} requires a cluster label other than the default "
-            f"{_DEFAULT_CLUSTER!r}; set `cluster` to a unique name"
+            f"{DEFAULT_CLUSTER!r}; set `cluster` to a unique name"
         )
 
 

@@ -10,11 +10,11 @@ from typing import Any, get_origin
 
 from microos._base.fields import TABLES, SourcedValue, flatten
 
-_FILE = "microos.toml"
+DEFAULT_FILE = Path("microos.toml")
 """The default settings file, read from the working directory if it exists."""
 
 VARIABLE_PREFIX = "MICROOS_"
-_CLI_VARIABLES = ("MICROOS_NODE", "MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
+_CLI_VARIABLES = ("MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
 """Environment variables that configure the CLI, and are therefore ignored when loading settings."""
 
 _LINK_VARIABLE = (
@@ -28,7 +28,7 @@ linked container. The group is the service's name.
 
 def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedValue]:
     """Return the values in a TOML file, and append the problems with the file to `errors`."""
-    file = Path(_FILE if path is None else path)
+    file = DEFAULT_FILE if path is None else Path(path)
     if path is None and not file.is_file():
         return {}
     import tomllib  # Keeps the command line fast where there is no settings file.

@@ -54,6 +54,7 @@ class LocalCluster(list[N], AccountAccess):
         variables = {
             "MICROOS_CLIENT": "true",
             "MICROOS_CLUSTER": nodes[0].cluster,
+            "MICROOS_NODE": "",
             "MICROOS_SEEDS": ",".join(node.address for node in nodes),
             "MICROOS_TASK__EXECUTOR": settings.task.executor,
             "MICROOS_TASK__SCHEDULES": str(settings.task.schedules).lower(),

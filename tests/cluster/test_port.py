@@ -198,7 +198,7 @@ def test_processes_share_a_port_range_until_it_is_exhausted() -> None:
             advertise="203.0.113.1:17946-17949",
             seeds=("203.0.113.1:17946",),
         )
-        client = port.avoid_seed_port(client_settings(shared, ""), needs_port=True)
+        client = port.avoid_seed_port(client_settings(shared), needs_port=True)
 
         async def start(settings: Settings, service: str = "") -> LocalNode:
             own = replace(runtime, disk=MemoryDisk().attach())

@@ -94,7 +94,7 @@ def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
     async def scenario(cluster: Cluster) -> None:
         values = await fill(cluster, 20)
         await start(cluster, 1)
-        await start(cluster, 2, client=True, data_dir=None, ring=client_settings(SLOW, "").ring)
+        await start(cluster, 2, client=True, data_dir=None, ring=client_settings(SLOW).ring)
         await cluster[2].wait_ready(4.0)
         with pytest.raises(NoQuorumError, match="slots are not in sync yet"):
             await cluster[1].wait_ready(4.0)

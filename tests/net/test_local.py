@@ -14,7 +14,7 @@ import trio
 
 from microos._admin.client import ControlClient
 from microos._net import local
-from microos._net.local import NAME, LocalSocket, sockets
+from microos._net.local import NAME, LocalSocket, nearby_sockets, socket_in, sockets
 from microos._net.system import SystemListener, SystemNetwork
 from microos.errors import UnauthorizedError, UnavailableError
 from tests.admin.nodes import FakeNode, serving
@@ -48,8 +48,8 @@ def test_the_socket_is_in_the_data_directory_and_is_found(directory: Path, runti
 
     assert stat.S_IMODE((data / NAME).stat().st_mode) == 0o600
     assert stat.S_IMODE(runtime.stat().st_mode) == 0o700
-    assert [path.resolve().parent for path in sockets("shop")] == [data, runtime]
-    assert sockets("shop", ADDRESS) == sockets("shop")[:1]
+    assert [path.resolve().parent for path in sockets("shop")] == [runtime, data]
+    assert sockets("shop", ADDRESS) == sockets("shop")[1:]
     assert sockets("bank") == []
     for each in (ours, other):
         each.socket.close()
@@ -57,21 +57,28 @@ def test_the_socket_is_in_the_data_directory_and_is_found(directory: Path, runti
     assert list(runtime.iterdir()) == list(data.iterdir()) == []
 
 
-def test_the_node_of_the_current_project_is_preferred(
+def test_only_the_node_of_the_current_project_is_nearby(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directories = [directory / project / "data" for project in ("blog", "shop")]
+    monkeypatch.setattr(local, "is_running_tests", lambda: False)
+    projects = [directory / name for name in ("blog", "shop")]
     nodes = []
-    for port, data in enumerate(directories, start=40000):
-        data.mkdir(parents=True)
-        nodes.append(LocalSocket("local", f"127.0.0.1:{port}", data))
+    for port, project in enumerate(projects, start=40000):
+        (project / "src").mkdir(parents=True)
+        (project / "pyproject.toml").touch()
+        monkeypatch.chdir(project)
+        nodes.append(LocalSocket("local", f"127.0.0.1:{port}", None))
+    nodes.append(LocalSocket("bank", "127.0.0.1:1", None))
 
-    for data in directories:
-        monkeypatch.chdir(data.parent)
-        assert sockets("local")[0].resolve() == data.resolve() / NAME
+    def nearby(place: Path, cluster: str = "local") -> list[str]:
+        monkeypatch.chdir(place)
+        return [path.name.rpartition(":")[2] for path in nearby_sockets(cluster)]
 
+    assert nearby(directory / "blog" / "src") == ["40000"]
+    assert nearby(directory) == []
+    assert nearby(directory, "bank") == ["1"]
     nodes.append(LocalSocket("local", ADDRESS, None))
-    assert sockets("local")[0].name.endswith(ADDRESS)
+    assert nearby(directory / "shop") == ["40001", "7946"]
     for node in nodes:
         node.socket.close()
 
@@ -83,6 +90,7 @@ def test_a_long_data_directory_does_not_prevent_the_socket(directory: Path, runt
     ours = LocalSocket("shop", ADDRESS, data)
 
     assert [path.resolve().parent for path in sockets("shop")] == [runtime]
+    assert [socket_in(data)] == sockets("shop")
     ours.socket.close()
 
 
@@ -119,13 +127,13 @@ async def test_a_node_with_a_secret_serves_its_own_user_without_it(
             return len(client.call("members"))
 
     async with serving(FakeNode(), SystemNetwork(), key=b"a" * 32, has_socket=True) as address:
-        for node in ("", str(address), str(sockets("local")[0])):
+        for node in (str(address), str(sockets("local")[0])):
             assert await trio.to_thread.run_sync(ask, node) == 2
         # Another user has different directories.
         monkeypatch.setenv("TMPDIR", str(directory / "other"))
         with pytest.raises(UnauthorizedError, match="requires the cluster secret"):
             await trio.to_thread.run_sync(ask, str(address))
     with pytest.raises(
-        UnavailableError, match=r"cannot connect to a node at .*control\.sock: No such file"
+        UnavailableError, match=r"cannot connect to a node in .*: none is running there"
     ):
         ask(f"{directory}/")

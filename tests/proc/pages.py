@@ -113,6 +113,7 @@ class Page:
         if "node" in self._names and services == self._services:
             return
         self._node.close()
+        os.environ.pop("MICROOS_NODE", None)  # It names the node that was just closed.
         block = microos.aio.open(*services)
         node = self._loop.run(block.__aenter__())
         self._node.callback(lambda: self._loop.run(block.__aexit__(None, None, None)))

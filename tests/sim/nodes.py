@@ -395,7 +395,7 @@ class NodesSimulation(Layer):
         if config.zones:
             settings = settings.replace(ring={"zone": config.zones[machine.number]})
         if machine.is_client:
-            settings = client_settings(settings, "").replace(bind=settings.bind)
+            settings = client_settings(settings).replace(bind=settings.bind)
         # `Settings` rejects non-loopback addresses like the simulated ones if there is no secret.
         faults = [
             fault for fault in settings._validation_errors() if not fault.startswith("bind: ")

@@ -42,7 +42,7 @@ from microos._cluster.workers.registry import (
     WorkerRegistration,
     WorkerRegistry,
 )
-from microos._net.local import private_directory
+from microos._net.local import WORKERS_DIRECTORY, private_directory
 from microos._security.keyring import parse_keys
 from microos._storage.system import LOCK, SystemDisk, lock_fingerprint
 from microos.errors import StorageError
@@ -50,8 +50,6 @@ from microos.settings import Settings
 from microos.settings._settings import port_ranges
 
 T = TypeVar("T")
-
-SUBDIRECTORY = "workers"
 
 TEST_RUNNERS = ("django.test.runner", "nose2.plugins.mp", "unittest_parallel")
 """Test runner modules, whose child processes look like workers but must not share a cluster."""
@@ -85,7 +83,7 @@ class SiblingRegistry(WorkerRegistry):
 
     def __init__(self, directory: Path, own: WorkerRegistration, parent: int | None) -> None:
         super().__init__(directory, own, parent)
-        self._folder = directory / SUBDIRECTORY
+        self._folder = directory / WORKERS_DIRECTORY
         self._path = self._folder / f"{own.pid}-{os.urandom(8).hex()}"
         self._file: _UninheritedFile | None = None
         self._lock: _UninheritedFile | None = None
@@ -333,6 +331,17 @@ def _is_locked(path: Path) -> bool:
         return file.is_locked()
 
 
+def live_workers(directory: Path) -> list[WorkerRegistration]:
+    """Return the registrations of the processes that are using a directory, without joining it."""
+    found = []
+    with suppress(OSError), closing(_UninheritedFile(directory / WORKERS_DIRECTORY)) as folder:
+        fcntl.flock(folder.number, fcntl.LOCK_SH)  # Nobody is halfway through a write.
+        for path in filter(_is_locked, (directory / WORKERS_DIRECTORY).iterdir()):
+            with suppress(msgspec.DecodeError):
+                found.append(msgspec.json.decode(path.read_bytes(), type=WorkerRegistration))
+    return found
+
+
 def _digests(settings: Settings) -> tuple[str, ...]:
     keys = parse_keys(settings.secret) if settings.secret else ()
     return tuple(hashlib.sha256(b"microos workers 1" + key).hexdigest()[:16] for key in keys)
@@ -390,7 +399,7 @@ def _temporary_directory(parent: int, own: WorkerRegistration, settings: Setting
         with suppress(OSError, ValueError):
             _, pid, started_at, _ = stale.name.split("-", 3)
             is_orphan = _start_time(int(pid)) != started_at
-            if is_orphan and not any(map(_is_locked, stale.glob(f"{SUBDIRECTORY}/*"))):
+            if is_orphan and not any(map(_is_locked, stale.glob(f"{WORKERS_DIRECTORY}/*"))):
                 _remove_directory(stale)
     identity = (
         (own.network, own.cluster, own.secrets, own.services),

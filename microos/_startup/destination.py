@@ -1,0 +1,168 @@
+"""Decides which cluster a process opens its node in, and in which role.
+
+Servers, clients, scripts and task children all come through `find_cluster`. The first of these
+that applies names the cluster:
+
+    seeds, or a join token   join through them; `node` must not contradict them
+    node (MICROOS_NODE)      join that running node as a client, unless it is this one
+    data_dir                 a server runs the directory's member, or becomes its sibling;
+                             a client or a script joins the node that is running there
+    nothing                  a server or a script starts a cluster; a client looks for a local node
+
+A process that names a cluster joins it or fails. It never moves on to a later row, where it would
+find a private cluster or another project's. The command line applies the same table in
+`_cli/target.py`, except that it needs only one node, and so starts with the nearest.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from microos._base.types import is_loopback_host, parse_address
+from microos._startup.isolation import without_application
+from microos.errors import SettingsError
+from microos.settings import Settings
+from microos.settings._settings import port_ranges
+
+
+@dataclass(frozen=True)
+class Destination:
+    """The outcome of `find_cluster`."""
+
+    settings: Settings
+    """The settings to open the node with, in which `client` may have been turned on."""
+    nodes: tuple[str, ...] | None = None
+    """The addresses and directories of the nodes that a client without seeds must join.
+
+    It is empty if the client should look for a local node, and None if it needs no such node.
+    """
+    witnesses: tuple[str, ...] = ()
+    """The nodes that `node` names beside the seeds, which must belong to the same cluster."""
+
+
+def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> Destination:
+    """Apply the table above.
+
+    Raises:
+        SettingsError: If the settings name two clusters, or `node` is malformed.
+    """
+    nodes = _named_nodes(settings)
+    if settings.seeds or settings.join_token is not None:
+        is_visitor = settings.client or (settings.data_dir is None and not is_daemon)
+        others = tuple(each for each in nodes if each not in settings.seeds)
+        return Destination(settings, witnesses=others if is_visitor else ())
+
+    if settings.client:
+        return Destination(settings, nodes or _directory(settings) or _named_by_environment())
+
+    is_script = not has_services and not is_daemon
+    as_client = settings.replace(client=True)
+    if nodes and not _is_one_of(settings, nodes):
+        if is_script or (settings.data_dir is None and not is_daemon):
+            return Destination(as_client, nodes)
+        raise SettingsError(
+            [
+                f"node: MICROOS_NODE names {settings.node}, but this process would hold the data "
+                "of a separate cluster; unset MICROOS_NODE, or join that node's cluster with "
+                "client=True or with its address in `seeds`"
+            ]
+        )
+
+    if settings.data_dir is not None:
+        _check_relative_path(settings.data_dir)
+        if is_script and _belongs_to_a_server(settings.data_dir):
+            return Destination(as_client, _directory(settings))
+    return Destination(settings)
+
+
+def is_directory(node: str) -> bool:
+    """Return whether an entry of `Destination.nodes` is a path rather than an address."""
+    return node.startswith("/")
+
+
+def _named_nodes(settings: Settings) -> tuple[str, ...]:
+    """Return the entries of `node`, with absolute paths that survive a change of directory."""
+    found = []
+    for entry in filter(None, map(str.strip, settings.node.split(","))):
+        if "/" in entry or Path(entry).is_dir() or Path(entry) == settings.data_dir:
+            found.append(str(Path(entry).absolute()))
+            continue
+        try:
+            parse_address(entry)
+        except ValueError as error:
+            raise SettingsError(
+                [f"MICROOS_NODE: {error}; the value is not an existing data directory either"]
+            ) from error
+        found.append(entry)
+    return tuple(found)
+
+
+def _directory(settings: Settings) -> tuple[str, ...]:
+    return () if settings.data_dir is None else (str(settings.data_dir.absolute()),)
+
+
+def _named_by_environment() -> tuple[str, ...]:
+    """Return what the environment names, for a client whose settings weren't loaded from it."""
+    named = Settings(
+        node=os.environ.get("MICROOS_NODE", ""),
+        data_dir=Path(path) if (path := os.environ.get("MICROOS_DATA_DIR")) else None,
+    )
+    named = without_application(named)
+    return _named_nodes(named) or _directory(named)
+
+
+def _is_one_of(settings: Settings, nodes: tuple[str, ...]) -> bool:
+    """Return whether a member is itself one of the nodes that MICROOS_NODE names."""
+    if settings.bootstrap in ("solo", "tokens"):
+        return True  # It has been told to start a cluster.
+    bind, advertise = port_ranges(settings)
+    for node in nodes:
+        if is_directory(node):
+            if (
+                settings.data_dir is not None
+                and Path(node).resolve() == settings.data_dir.resolve()
+            ):
+                return True
+            continue
+        address = parse_address(node)
+        is_own_host = address.host in (bind.host, advertise.host) or is_loopback_host(address.host)
+        if is_own_host and address.port in (bind.first, advertise.first):
+            return True
+    return False
+
+
+def _belongs_to_a_server(directory: Path) -> bool:
+    """Return whether a daemon or an application with services is running in a data directory.
+
+    Processes without services are each other's siblings, like the workers of a Django project that
+    only uses the cache.
+    """
+    # Clients with seeds don't need these modules.
+    from microos._cluster.workers.siblings import live_workers
+    from microos._net.local import NAME, listener_pid
+
+    if workers := live_workers(directory):
+        return all(each.services and each.pid != os.getpid() for each in workers)
+    return listener_pid(directory / NAME) not in (None, os.getpid())
+
+
+def _check_relative_path(data_dir: Path) -> None:
+    """Reject a relative path that would create a second cluster below a running application."""
+    if data_dir.is_absolute() or data_dir.exists():
+        return
+    from microos._net.local import NAME, is_project, listener_pid
+
+    here = Path.cwd()
+    for child, parent in zip((here, *here.parents), here.parents, strict=False):
+        if is_project(child):
+            return  # What lies above belongs to another project.
+        if listener_pid(parent / data_dir / NAME) is not None:
+            raise SettingsError(
+                [
+                    f"data_dir: {here / data_dir} doesn't exist, but a node is running in "
+                    f"{parent / data_dir}; to join it, run this process in {parent} or use that "
+                    "absolute path, and to start a separate cluster, create the directory first"
+                ]
+            )

@@ -1,0 +1,96 @@
+"""Keeps the nodes that a test opens out of the cluster of an application that is running.
+
+A developer's shell exports MICROOS_DATA_DIR, and the project has a `microos.toml`, so a test that
+starts the application would join the development server, or production. In a process that is
+running tests, a setting that leads to a cluster is therefore ignored if its value was inherited.
+Whatever the test sets up itself still applies: arguments, variables, files and subprocesses.
+
+The environment is left as it is, and so are the servers that a test starts as subprocesses.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from microos._base import platform
+from microos._base.fields import FieldValidationError, convert_field, setting_types
+from microos._base.test_runs import IMPORTED_AT, INHERITED_ENVIRONMENT, is_running_tests
+from microos.settings import Settings
+from microos.settings._sources import DEFAULT_FILE, read_environment, read_file
+
+LEADS_TO_A_CLUSTER = (
+    *("node", "seeds", "join_token", "data_dir"),
+    # These only make sense together with the above, or would compete for the application's port.
+    *("client", "bootstrap", "bootstrap_expect", "bind", "advertise"),
+)
+
+_TYPES = setting_types(Settings)
+
+
+def without_application(settings: Settings, keep: Collection[str] = ()) -> Settings:
+    """Return the settings unchanged or, in a test, without those that lead to an application.
+
+    Args:
+        keep: The settings that were passed as arguments.
+    """
+    if not is_running_tests():
+        return settings
+    ignored = {name for name in _inherited(settings) if name not in keep}
+    if settings.data_dir is not None:
+        # Whoever is using a directory says more than where its path came from, which may be the
+        # application's source code.
+        users = _users_of(settings.data_dir)
+        if users and all(map(is_part_of_test, users)):
+            ignored.discard("data_dir")
+        elif users:
+            ignored.add("data_dir")
+    defaults = Settings()
+    changes: dict[str, Any] = {name: getattr(defaults, name) for name in ignored}
+    if "data_dir" in ignored:
+        changes["kv"] = {"require_data_dir": False}  # The application may use durable buckets.
+    if "seeds" in ignored:
+        changes["raft"] = {"observer": False}
+    return settings.replace(**changes)
+
+
+def is_part_of_test(pid: int) -> bool:
+    """Return whether a process is this one, or one of its descendants."""
+    while pid != os.getpid():
+        process = platform.process_info(pid) if pid > 1 else None
+        if process is None:
+            return False
+        pid = process.parent_pid
+    return True
+
+
+def _inherited(settings: Settings) -> list[str]:
+    """Return the settings that have the value with which this process was started.
+
+    Values are compared, because the application may have loaded its settings on import, before any
+    test was running.
+    """
+    errors: list[str] = []  # `Settings.load` reports them.
+    sources = [read_environment(INHERITED_ENVIRONMENT, _TYPES)]
+    if DEFAULT_FILE.is_file() and DEFAULT_FILE.stat().st_mtime < IMPORTED_AT:
+        sources.append(read_file(None, errors))
+    found = []
+    for source in sources:
+        for name in source.keys() & LEADS_TO_A_CLUSTER:
+            with suppress(FieldValidationError):
+                if convert_field(name, _TYPES[name], source[name]) == getattr(settings, name):
+                    found.append(name)
+    return found
+
+
+def _users_of(directory: Path) -> set[int]:
+    from microos._cluster.workers.siblings import live_workers
+    from microos._net.local import NAME, listener_pid
+
+    users = {each.pid for each in live_workers(directory)}
+    if not users and (daemon := listener_pid(directory / NAME)):
+        users.add(daemon)
+    return users
