@@ -252,10 +252,10 @@ def level_of(finding: Finding) -> HealthLevel:
 
 
 async def current_findings(node: Node) -> list[Finding]:
-    """Return the findings for a view, which has already authorized its caller."""
+    """Return the problems for a view, which has already authorized its caller."""
     try:
         with features_of(node).kernel.access.exempt():
-            return await node.monitor.findings()
+            return [each for each in await node.monitor.findings() if each.level != "info"]
     except MicroosError as error:  # An untrusted client depends on a member for its findings.
         problem, now = (
             f"the cluster's health is unknown: {error}",

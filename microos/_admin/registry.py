@@ -262,6 +262,8 @@ class AdminCaller:
     """A callback that sends one stream item to the client."""
     upload: bytearray = field(default_factory=bytearray)
     """Data that earlier requests on the same connection have uploaded."""
+    is_owner: bool = False
+    """Whether the request came through the Unix socket, which only the node's user can open."""
     on_cancel: trio.Event | None = None
     """An event that the operation can provide in order to handle cancellation itself.
 
@@ -292,9 +294,12 @@ class AdminCaller:
             await self.access.authority.load_policy(min(self.timeout, POLICY_LOAD_TIMEOUT))
         return await self._require(operation, scope, "command")
 
+    def _access_token(self) -> str:
+        return self.token
+
     async def _require(self, operation: AdminOperation, scope: str, kind: ActorKind) -> Actor:
         """Identify the caller, and check the scope and the rules. Every transport ends up here."""
-        identity, token_error = await self.access.identify(self.token)
+        identity, token_error = await self.access.identify(self._access_token())
         who = Actor(identity, token_error=token_error, kind=kind if scope else "exempt")
         with on_behalf_of(who):
             self.access.require_scope(operation.resource, scope)

@@ -81,7 +81,14 @@ class ControlConnection:
         self._stream = stream
         self._node = node
         self._clock = clock
-        self._new_caller = partial(AdminCaller, node, clock, access, upload=bytearray())
+        self._new_caller = partial(
+            AdminCaller,
+            node,
+            clock,
+            access,
+            upload=bytearray(),
+            is_owner=stream.peer == network.LOCAL,
+        )
         self._running: dict[int, _RunningRequest] = {}
         self._writing = trio.Lock()
 

@@ -141,7 +141,8 @@ def leave(target: CommandTarget) -> None:
 
 @custom("doctor")
 def doctor(target: CommandTarget, level: str) -> int:
-    return 1 if target.run("doctor", level=level) else 0
+    findings = target.run("doctor", level=level)
+    return 1 if any(each["level"] != "info" for each in findings) else 0
 
 
 @custom("services")

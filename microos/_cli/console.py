@@ -16,12 +16,12 @@ from microos.errors import MicroosError, RejectedError
 @click.option(
     "--url",
     metavar="URL",
-    help="The URL at which a local application serves `microos.http`. Default: the address "
-    "from `microos-node --http`.",
+    help="The URL at which a local application serves `microos.http`. Default: the node's own "
+    "HTTP server.",
 )
 @click.option("--api", is_flag=True, help="Print the URL of the HTTP API instead.")
 def console(target: CommandTarget, url: str | None, api: bool) -> None:
-    access = target.call("console")
+    access = target.call("console", url=url, api=api)
     if not (url or access["address"]) and (other := _find_http_server(target)) is not None:
         raise RejectedError(
             f"this node doesn't serve HTTP, but {other['name']!r} does; run `microos console "
@@ -29,7 +29,9 @@ def console(target: CommandTarget, url: str | None, api: bool) -> None:
         )
     base = url or loopback_url(access["address"])
     scheme, _, rest = base.rstrip("/").rpartition("://")
-    page = f"{scheme or 'http'}://{rest}/#token={access['token']}"
+    # Browsers don't send the fragment to any server, so it appears in no access log.
+    fragment = f"code={access['code']}" if access.get("code") else f"token={access['token']}"
+    page = f"{scheme or 'http'}://{rest}/#{fragment}"
     api_url = f"{scheme or 'http'}://microos:{access['token']}@{rest}/api/v1/"
     urls = {"url": page, "api": api_url, "token": access["token"]}
     target.show(urls, api_url if api else page)
@@ -45,7 +47,7 @@ def _find_http_server(target: CommandTarget) -> dict[str, Any] | None:
             break
         node = target._replace(node=member["address"], timeout=min(left, 1.0))
         with suppress(MicroosError):
-            if node.call("console")["address"]:
+            if node.call("console", api=True)["address"]:
                 return member
     return None
 
@@ -58,8 +60,8 @@ def loopback_url(address: str) -> str:
     """
     if not address:
         raise RejectedError(
-            "the node doesn't serve HTTP; start it with --http 127.0.0.1:7980, or use --url to "
-            "specify where your application serves microos.http"
+            "the node doesn't serve HTTP; start it with --http 127.0.0.1:7980, or run this command "
+            "on its machine, as its user, with its data directory as --node"
         )
     host, port = parse_address(address).host, parse_address(address).port
     local = str(Address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port))

@@ -462,6 +462,8 @@ class _DevSupervisor(Supervisor):
                 DEV_ADDRESS_FILE.write_text(self._address)
             self._say(f"cluster: MICROOS_NODE={self._address}")
             self._say(f"console: http://{self._console}/#token={detail}")
+            # Logs are kept and shared, so the URL that can make changes isn't printed here.
+            self._say("to make changes there, open the URL that `microos console` prints")
             for name, url in self._urls.items():
                 self._say(f"{name}: {url}")
 

@@ -29,7 +29,8 @@ def overview(target: CommandTarget) -> int:
     """
     try:
         with target.client() as client:
-            status, problems = client.call("status"), client.call("doctor")
+            status = client.call("status")
+            problems = [each for each in client.call("doctor") if each["level"] != "info"]
             try:
                 services = len(client.call("services"))
             except UnauthorizedError:  # Unlike status, the service list requires a token.

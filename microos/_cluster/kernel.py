@@ -54,6 +54,7 @@ from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
 from microos._net.diagnostics import LinkLost
 from microos._security.access import Authorizer
+from microos._security.console_logins import ConsoleLogins
 from microos._telemetry.log_record import log_event
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
@@ -75,7 +76,8 @@ class Kernel:
         self.node_id = local.node_id
         self.name = local.name
         self.http_address = ""
-        """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
+        """The HOST:PORT of the HTTP server that `--http` or `microos console` has started."""
+        self.console_logins = ConsoleLogins(self.runtime.clock.wall, self.runtime.entropy)
 
         self.tasks = NodeTasks(self.runtime)
         self.telemetry = NodeTelemetry(local, self.tasks)

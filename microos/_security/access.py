@@ -432,7 +432,7 @@ RESERVED_PREFIXES = ("microos.", "microos:")
 """The prefixes of microos's internal data. Its config documents are named `microos:NAME`."""
 
 
-ActorKind = Literal["command", "http", "console", "application", "exempt"]
+ActorKind = Literal["command", "http", "console", "owner", "application", "exempt"]
 """Determines when a trusted caller needs an admin operation's scope.
 
 | Kind | Caller | Needs the scope |
@@ -440,9 +440,13 @@ ActorKind = Literal["command", "http", "console", "application", "exempt"]
 | `command` | a client of the control socket | in `enforce` mode |
 | `http` | an account that uses the HTTP API | always |
 | `console` | the holder of the node's HTTP token | has every read scope, and no other |
+| `owner` | a console session that began on the control socket | in `enforce` mode |
 | `application` | a process | in `enforce` mode, if it runs a service or has an account |
 | `exempt` | microos, after checking some other credential | never |
 """
+
+OWNER_NAME = "(owner)"
+"""How audit records name the owner's console session, in a form that no account can have."""
 
 
 class Actor(msgspec.Struct, frozen=True):
@@ -708,6 +712,8 @@ class Authorizer:
         acting = actor.get()
         if acting is None:
             return self.source
+        if acting.kind == "owner":
+            return OWNER_NAME
         return acting.source if acting.identity is None else acting.identity.name
 
     def require(self, operation: str, name: str) -> None:

@@ -9,6 +9,7 @@
 | path | purpose |
 |---|---|
 | `/` | the web console (`_pages.py`) |
+| `/console/login` | redeems the one-time URL that `microos console` prints |
 | `/health/live` | liveness probe: 200 while the node's event loop responds, otherwise 503 |
 | `/health/ready` | readiness probe: 200 while the node is ready and healthy, otherwise 503 |
 | `/metrics` | the metrics of this process; this works without a node (`_scrapes.py`) |
@@ -41,9 +42,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos import blocking
 from microos._admin.operations import operations
-from microos._base.limits import KIB, MIB
+from microos._base.limits import KIB
 from microos._base.networks import client_of
-from microos._execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._security.web_request import peer_of
@@ -59,6 +59,7 @@ from microos.errors import (
 from microos.http import _oauth as oauth
 from microos.http._clients import forwarded_scope, hide_error
 from microos.http._endpoint import (
+    BODY_MAX,
     READ_TIMEOUT,
     ApiRequest,
     HttpBinding,
@@ -67,7 +68,7 @@ from microos.http._endpoint import (
     StreamReader,
     bindings,
 )
-from microos.http._guard import authenticate, check_scope
+from microos.http._guard import authenticate, check_scope, handle_of_node, log_in_owner
 from microos.http._openapi import document, endpoint_schemas
 from microos.http._pages import Console
 from microos.http._responses import (
@@ -80,9 +81,6 @@ from microos.http._responses import (
 from microos.http._scrapes import scrape_cluster, scrape_process
 
 T = TypeVar("T")
-
-BODY_MAX = 2 * MIB
-"""The maximum size of a request body, large enough for a base64-encoded event of 1 MiB."""
 
 QUEUE_TIMEOUT = 10.0
 """Seconds that a request may wait for a worker thread.
@@ -166,7 +164,7 @@ def create_app(node: Any = None) -> Starlette:
     async def cluster_metrics(request: Request) -> Response:
         try:
             scrape = partial(scrape_cluster, request.scope, request.headers, get_node)
-            return _response(await scrapes.run(lambda: scrape(_handle_of_node(get_node()))))
+            return _response(await scrapes.run(lambda: scrape(handle_of_node(get_node()))))
         except (UnauthorizedError, OverloadedError) as error:
             return _failure(error)
         except (MicroosError, RuntimeError) as error:
@@ -176,13 +174,21 @@ def create_app(node: Any = None) -> Starlette:
 
     def page(request: Request) -> Response:
         try:
-            provider = features_of(_handle_of_node(get_node())).auth_driver.issuer.provider
+            provider = features_of(handle_of_node(get_node())).auth_driver.issuer.provider
         except (MicroosError, RuntimeError):  # The page reports this with its first API request.
             provider = None
         return _response(console.page(provider))
 
     def file(request: Request) -> Response:
         return _response(console.file(**request.path_params))
+
+    def log_in(request: Request) -> Response:
+        try:
+            return _response(log_in_owner(request.scope, get_node))
+        except UnauthorizedError as error:
+            return _failure(error)
+        except (MicroosError, RuntimeError) as error:
+            return _failure(UnavailableError(hide_error(error)))
 
     return Starlette(
         routes=[
@@ -195,6 +201,7 @@ def create_app(node: Any = None) -> Starlette:
             ),
             *OAuthApp(get_node).routes(),
             Route("/", page),
+            Route("/console/login", log_in, methods=["POST"]),
             Route(
                 "/console/{digest}/{name:path}",
                 file,
@@ -219,11 +226,6 @@ def _hide_from_application_telemetry(app: ASGIApp) -> ASGIApp:
             await app(scope, receive, send)
 
     return hidden
-
-
-def _handle_of_node(proxy: Any) -> Node:
-    node: Node = handle_of(proxy._opened() if hasattr(proxy, "_opened") else proxy)
-    return node
 
 
 def _handle_routing_error(request: Request, error: Exception) -> Response:
@@ -315,7 +317,7 @@ class OAuthApp:
             # Read the body first, so that slow uploads don't count as pending logins.
             body = await read_body(request, FORM_MAX)
             if "x-forwarded-for" in request.headers:
-                node = await run_in_threadpool(lambda: _handle_of_node(self._get_node()))
+                node = await run_in_threadpool(lambda: handle_of_node(self._get_node()))
                 proxies = features_of(node).kernel.settings.http.trusted_proxies
                 request = Request(forwarded_scope(request.scope, proxies))
         except LimitError as error:
@@ -382,7 +384,7 @@ def _api(get_node: Callable[[], Any]) -> list[BaseRoute]:
     exposed = bindings()
 
     def find_node() -> Node:
-        return _handle_of_node(get_node())
+        return handle_of_node(get_node())
 
     def index(request: Request) -> RawResponse:
         if request.scope[TOKEN_SCOPE_KEY]:

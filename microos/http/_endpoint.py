@@ -32,14 +32,16 @@ from microos._admin.operations import operations
 from microos._admin.parameters import UnixTime
 from microos._admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._base.codec import DECODE_ERRORS
+from microos._base.extras import missing_extra
+from microos._base.limits import MIB
 from microos._execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._security.access import Actor
+from microos._security.access import OWNER_NAME, Actor, ActorKind
 from microos._telemetry.log_record import log_event
 from microos.errors import ConflictError, RejectedError
-from microos.http import _events as cloudevents
-from microos.http._guard import check_scope
+from microos.http import _event_json as cloudevents
+from microos.http._guard import OWNER, check_scope
 from microos.http._responses import (
     HEADERS,
     MissingNode,
@@ -55,6 +57,9 @@ T = TypeVar("T")
 
 READ_TIMEOUT, WRITE_TIMEOUT = 2.0, 5.0
 """The timeouts for read and write operations, in seconds."""
+
+BODY_MAX = 2 * MIB
+"""The maximum size of a request body, large enough for a base64-encoded event of 1 MiB."""
 
 STREAM_BUFFER = 16
 """The number of items buffered for a slow reader before backpressure is applied to the
@@ -108,7 +113,7 @@ class ApiRequest(NamedTuple):
     method: str
     path: str
     token: str
-    """The account's access token, or an empty string if the request used the node's token."""
+    """The result of `_guard.authenticate`."""
     headers: Mapping[str, str]
     names: Mapping[str, str]
     """The path parameters, still percent-encoded."""
@@ -140,19 +145,30 @@ class HttpCaller(AdminCaller):
         check_scope(self.token, scope)
         if not self.access.is_known:
             await self.access.authority.load_policy(self.timeout)
-        who = await self._require(operation, scope, "http" if self.token else "console")
+        who = await self._require(operation, scope, self._kind())
         # Service calls aren't written to the audit log, because their traces already record the
         # calling account.
-        if who.identity is not None and operation.is_mutation and operation.resource != "call":
+        account = OWNER_NAME if who.identity is None else who.identity.name
+        if self.token and operation.is_mutation and operation.resource != "call":
             log_event(
                 features_of(self.node).kernel.telemetry.emit,
                 "info",
                 "auth.change_allowed",
-                account=who.identity.name,
+                account=account,
                 command=operation.resource,
                 target=self.path,
             )
         return who
+
+    def _kind(self) -> ActorKind:
+        if self.token != OWNER:
+            return "http" if self.token else "console"
+        # The owner may do what the control socket allows without a token. An enforced policy
+        # requires an account there, and this session may be older than the policy.
+        return "console" if self.access.mode == "enforce" else "owner"
+
+    def _access_token(self) -> str:
+        return "" if self.token == OWNER else self.token
 
     def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the node's thread, and block until it has finished."""
@@ -188,7 +204,7 @@ class OperationEndpoint:
             types = {name: each.type for name, each in self._operation.parameters.items()}
             given = {k: _parse_query(v, types.get(k)) for k, v in request.query.items()}
         elif self._operation.cloudevents:
-            given = {"events": cloudevents.parse(request.headers, request.body)}
+            given = {"events": _parse_events(request)}
         else:
             try:
                 given = msgspec.json.decode(request.body, type=dict[str, Any])
@@ -309,6 +325,14 @@ class OperationEndpoint:
                     "response, and `If-None-Match` must be *; send only one of them"
                 )
         return {"if_version": _parse_query(version, self._operation.parameters["if_version"].type)}
+
+
+def _parse_events(request: ApiRequest) -> list[Any]:
+    try:
+        from microos.http._events import parse  # Nothing else here needs the `http` extra.
+    except ImportError as error:
+        raise RejectedError(missing_extra("publishing CloudEvents", "http")) from error
+    return parse(request.headers, request.body)
 
 
 def _parse_query(text: str, kind: Any) -> Any:

@@ -22,34 +22,25 @@ Sources: CloudEvents 1.0.2, its JSON event format and its HTTP protocol binding.
 
 from __future__ import annotations
 
-import re
 from base64 import b64decode
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from typing import Any
-from urllib.parse import quote, unquote
+from urllib.parse import unquote
 
 import msgspec
 from cloudevents.core.base import BaseCloudEvent
 from cloudevents.core.bindings.http import HTTPMessage, from_binary
 from cloudevents.core.exceptions import CloudEventValidationError
 from cloudevents.core.formats.json import JSONFormat
-from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, CloudEvent
+from cloudevents.core.v1.event import REQUIRED_ATTRIBUTES, CloudEvent
 
 from microos._admin.operations.event import NewEvent
-from microos._admin.output import to_jsonable
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
-from microos._telemetry.trace_context import format_traceparent
-from microos.event._record import Event, media_type
+from microos.event._record import media_type
 from microos.event._topic import check_publishable
-
-EVENT = JSONFormat.CONTENT_TYPE
-BATCH = "application/cloudevents-batch+json"
-JSON = "application/json"
-
-_NEVER_EMPTY = {*REQUIRED_ATTRIBUTES, *OPTIONAL_ATTRIBUTES}
-_other = re.compile("[^a-z0-9]")
+from microos.http._event_json import BATCH, EVENT, JSON
 
 
 def parse(headers: Mapping[str, str], body: bytes) -> list[NewEvent]:
@@ -191,41 +182,3 @@ def _from_json(name: str, data: bytes) -> Any:
         return msgspec.json.decode(data)
     except DECODE_ERRORS as error:
         raise ValueError(f"{name}: expected JSON: {error}") from error
-
-
-def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
-    """Return an event in the CloudEvents JSON format."""
-    time = datetime.fromtimestamp(event.time, UTC).isoformat(timespec="milliseconds")
-    found: dict[str, Any] = {
-        "source": quote(f"/{cluster}/{event.origin}"),
-        "time": time.replace("+00:00", "Z"),
-    }
-    if event.key:
-        found |= {"subject": event.key, "partitionkey": event.key}
-    if event.span:
-        trace, id = bytes.fromhex(event.trace), int(event.span, 16)
-        found["traceparent"] = format_traceparent(trace, id, event.trace_flags)
-    if event.trace_state:
-        found["tracestate"] = event.trace_state
-    # CloudEvents has stricter rules for attribute names and values than event metadata does, so
-    # entries such as dead-letter metadata must be normalized.
-    for name, text in event.metadata.items():
-        name = _other.sub("", name.lower())
-        if name not in ("", "data") and (text or name not in _NEVER_EMPTY):
-            found[name] = text
-    found |= {
-        "specversion": "1.0",
-        "id": event.id.removeprefix(f"{found['source']} ") or event.id,
-        "type": event.topic,
-        "sequence": str(event.position),
-    }
-    if event.content_type or event.value is not None:
-        found["datacontenttype"] = event.content_type or JSON
-    # Serialize the data ourselves, because the SDK's writer would emit NaN, and would use Python's
-    # `repr` for content types such as `image/svg+json`.
-    if isinstance(event.value, bytes):
-        found["datacontenttype"] = event.content_type or "application/octet-stream"
-        found["data_base64"] = event.value
-    elif event.value is not None:
-        found["data"] = to_jsonable(event.value)
-    return found

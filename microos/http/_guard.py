@@ -1,8 +1,9 @@
-"""Authenticates HTTP API requests with an account's access token or the node token.
+"""Authenticates HTTP API requests with an account's token, the node's or the owner's.
 
 A request with an account's access token is accepted from any address, provided that the token has
 the scope required by the admin operation (see `HttpCaller` in `_endpoint.py`). The node token
-grants read-only access and is accepted only from the local machine.
+grants read-only access and is accepted only from the local machine. So is the session of the node's
+owner (`_security/console_logins.py`), which may also make changes.
 
     attack                                            stopped by
     another machine connects                          the connection's addresses
@@ -10,8 +11,8 @@ grants read-only access and is accepted only from the local machine.
     a website resolves its own name to 127.0.0.1      `Host` (DNS rebinding)
     a website calls http://127.0.0.1 from a browser   `Origin`; the token
     another local process connects                    the token
-    a website sends a mutating request (CSRF)         `Origin`; browsers never attach an account's
-                                                      token automatically
+    a website sends a mutating request (CSRF)         `Origin`; browsers never attach a token
+                                                      that can write automatically
 
 No header can grant additional access. The token is sent in the `Authorization` header, which
 servers don't log, and never in a URL's path or query. `Basic` authentication is also accepted,
@@ -31,14 +32,24 @@ from typing import Any
 
 from microos._base.networks import parse_ip
 from microos._base.types import parse_address
+from microos._execution.portal.proxy import handle_of
+from microos._node.internals import features_of
+from microos._node.node import Node
+from microos._security.console_logins import SESSION_PREFIX
+from microos._telemetry.log_record import record
 from microos.errors import UnauthorizedError
+from microos.http._responses import RawResponse, json_response
+from microos.log._output import log_node_event
+
+OWNER = "owner"
+"""What `authenticate` returns for the owner's session. An access token always contains dots."""
 
 FORWARDED = (b"forwarded", b"via", b"x-real-ip")
 """Headers that reveal a proxy, in addition to any that start with `x-forwarded-`."""
 
 
 def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
-    """Return the request's verified access token, or an empty string if it used the node token.
+    """Return the request's verified access token, `OWNER`, or an empty string for the node token.
 
     Args:
         scope: The request's ASGI scope.
@@ -56,6 +67,12 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
     if is_account:
         node.auth.verify(token.decode("latin-1"))
         return token.decode("latin-1")
+    if kind == "bearer" and token.startswith(SESSION_PREFIX.encode()):
+        if problem := _check_origin(scope):
+            raise UnauthorizedError(problem)
+        logins = features_of(handle_of_node(node)).kernel.console_logins
+        if logins.is_session(token.decode("latin-1")):
+            return OWNER
     if not node.http_token or not compare_digest(token, node.http_token.encode()):
         raise UnauthorizedError(
             "the API requires the node's token or an access token; open the URL printed by "
@@ -63,6 +80,32 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
             reason="unauthenticated",
         )
     return ""
+
+
+def log_in_owner(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> RawResponse:
+    """Exchange the one-time code in the `Authorization` header for a session token.
+
+    Raises:
+        UnauthorizedError: If the code isn't valid, or comes from a source that isn't allowed.
+    """
+    if problem := _check_source(scope) or _check_origin(scope):
+        raise UnauthorizedError(problem)
+    _, code = _credentials_of(scope)
+    logins = features_of(handle_of_node(get_node())).kernel.console_logins
+    token = logins.redeem(code.decode("latin-1"))
+    if token is None:
+        raise UnauthorizedError(
+            "this URL has already been used or has expired; run `microos console` for a new one",
+            reason="unauthenticated",
+        )
+    log_node_event(record("info", "auth.console_opened", {}))
+    return json_response({"token": token})
+
+
+def handle_of_node(proxy: Any) -> Node:
+    """Return the node behind a `microos.blocking` node, which is opened if it is lazy."""
+    node: Node = handle_of(proxy._opened() if hasattr(proxy, "_opened") else proxy)
+    return node
 
 
 def check_scope(account_token: str, scope: str) -> None:

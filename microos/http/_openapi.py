@@ -23,7 +23,7 @@ from microos._base.fields import field_docstrings
 from microos._base.version import microos_version
 from microos._node.node import Node
 from microos.http._endpoint import ETAG, HttpBinding
-from microos.http._events import BATCH, EVENT, JSON
+from microos.http._event_json import BATCH, EVENT, JSON
 from microos.http._responses import KINDS, STATUSES, RequestFailure, ResponseMeta
 
 Schema = dict[str, Any]

@@ -10,7 +10,7 @@ from microos._base import limits
 from microos._base.types import is_untrusted, region_of
 from microos._telemetry.log_record import LogRecord
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
-from microos.monitor._findings import Finding, format_names
+from microos.monitor._findings import Finding, Level, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.ring import SLOTS
@@ -372,15 +372,18 @@ def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
+    # One voter is how an application runs on one machine. Two are a mistake, because they tolerate
+    # no failure either, and have twice as many.
+    level: Level = "info" if len(snapshot.own.voters) == 1 else "warning"
     if snapshot.own.leader and len(snapshot.own.voters) < 3:
         yield Finding(
             "few_voters",
-            "warning",
+            level,
             "cluster",
             "",
             "a single failure would make config changes and locks unavailable: only "
             f"{format_names(snapshot.own.voters)} can vote",
-            f"start nodes until there are three voters: {snapshot.join_command}",
+            f"to survive one, start nodes until there are three voters: {snapshot.join_command}",
         )
     if names := [node.name for node in voters if not node.advert.durable]:
         # Durable buckets can end up on diskless voters after a restore, or after all nodes with a
@@ -388,7 +391,7 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         buckets = "durable buckets, " if snapshot.durable.keys else ""
         yield Finding(
             "no_data_directory",
-            "critical" if buckets and snapshot.durable.requires_data_dir else "warning",
+            "critical" if buckets and snapshot.durable.requires_data_dir else level,
             "cluster",
             "",
             f"these voters have no data directory: {format_names(names)}; {buckets}config, locks "

@@ -26,7 +26,7 @@ from microos.errors import MicroosError
 from microos.gossip.members import MemberState, listed_members
 from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
 from microos.monitor._event_rules import EVENT_RULES
-from microos.monitor._findings import Finding, subject_link
+from microos.monitor._findings import LEVELS, Finding, subject_link
 from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
 from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
@@ -95,7 +95,7 @@ def diagnose(snapshot: ClusterSnapshot) -> list[Finding]:
     """Return the problems in a snapshot, most urgent first."""
     unexplained = without_explained_symptoms(snapshot)
     findings = fold_consequences([each for rule in RULES for each in rule(unexplained)], snapshot)
-    return sorted(findings, key=lambda finding: finding.level != "critical")
+    return sorted(findings, key=lambda finding: LEVELS.index(finding.level))
 
 
 class HealthEngine:

@@ -9,7 +9,10 @@ import msgspec
 LISTED_NAMES_MAX = 5
 """The number of names that a finding lists before it summarizes the rest as a count."""
 
-Level = Literal["critical", "warning"]
+Level = Literal["critical", "warning", "info"]
+
+LEVELS: tuple[Level, ...] = ("critical", "warning", "info")
+"""The levels, most urgent first."""
 
 SubjectKind = Literal["cluster", "node", "service", "group", "task", "lock"]
 
@@ -35,13 +38,15 @@ class Finding(msgspec.Struct, frozen=True):
         >>> for finding in await node.monitor.findings(probe=True):
         ...     if finding.check == "few_voters":
         ...         print(finding.level, finding.kind)
-        warning cluster
+        info cluster
     """
 
     check: str
     """The stable name of the rule that found the problem, such as `error_rate`."""
     level: Level
-    """`critical` if something is broken, or if one more failure could block writes or lose data."""
+    """`critical` if something is broken, or if one more failure could block writes or lose data.
+    `info` describes a healthy cluster's limits, and needs no action.
+    """
     kind: SubjectKind
     """What `subject` names: a `node`, a `service`, a consumer `group`, a `task` function, a `lock`,
     or `cluster`.

@@ -30,7 +30,8 @@ from microos._security.keyring import format_key
 from microos.http import create_app
 from microos.http._application import BODY_MAX
 from microos.http._endpoint import ApiRequest, HttpCaller, OperationEndpoint, StreamReader
-from microos.http._events import BATCH, parse
+from microos.http._event_json import BATCH
+from microos.http._events import parse
 from microos.http._responses import RawResponse, error_response
 from tests.proc.processes import TIMEOUT
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -13,11 +14,13 @@ import microos.monitor
 import microos.router
 from microos._admin.output import Output, TextTable, project, properties, table
 from microos._admin.registry import AdminCaller, Arguments, operation
+from microos._base.types import is_loopback, parse_address
 from microos._cluster.statistics import NodeStatistics
 from microos._node.internals import features_of
 from microos._security.access import ADMIN_READ
-from microos.errors import NoQuorumError, RejectedError, ShutdownError
+from microos.errors import NoQuorumError, RejectedError, ShutdownError, UnavailableError
 from microos.gossip.members import MemberState, listed_members
+from microos.monitor._findings import LEVELS
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -57,6 +60,9 @@ class NodeLeft(Struct):
 class ConsoleAccess(Struct):
     address: str
     token: str
+    """The node's read-only token."""
+    code: str = ""
+    """The owner's one-time code, which only the server at `address` accepts."""
 
 
 @operation(
@@ -144,18 +150,21 @@ async def status(node: Node) -> NodeStatus:
 
 def _show_findings(findings: Any, _: Arguments) -> Output:
     lines = [f"{each['level']}: {each['problem']}\n  {each['advice']}" for each in findings]
-    return lines or ["no problems found"]
+    if all(each["level"] == "info" for each in findings):
+        return ["no problems found", *lines]
+    return lines
 
 
 @operation("doctor", scope="microos:node:read", anonymous=True, show=_show_findings)
 async def doctor(
-    node: Node, *, level: Literal["warning", "critical"] = "warning", caller: AdminCaller
+    node: Node, *, level: Literal["info", "warning", "critical"] = "info", caller: AdminCaller
 ) -> list[microos.monitor.Finding]:
     """Diagnose problems in the cluster and suggest remedies.
 
     The command checks every node and lists the most urgent problems first. A problem is `critical`
     if something is already broken, or if one more failure could block writes or lose data. The exit
-    code is 1 if any problem is found.
+    code is 1 if any problem is found. An `info` line, such as the one about a single voter, isn't a
+    problem.
 
     Each node also opens test connections to the instances that it calls and to other members. A
     failure is reported with the pair of nodes, the port and the likely cause: a firewall, NAT, the
@@ -169,23 +178,48 @@ async def doctor(
         microos doctor --level critical --json
     """
     found = await node.monitor.findings(probe=True, timeout=min(caller.timeout / 4.5, DOCTOR_WAIT))
-    return [each for each in found if level in ("warning", each.level)]
+    return [each for each in found if LEVELS.index(each.level) <= LEVELS.index(level)]
 
 
 # The returned token grants cluster-wide read access, so `microos:node:read` isn't sufficient.
 @operation("console", scope=ADMIN_READ)
-async def console(node: Node) -> ConsoleAccess:
+async def console(
+    node: Node, *, url: str | None = None, api: bool = False, caller: AdminCaller
+) -> ConsoleAccess:
     """Print the URL of the web console.
 
-    The URL includes a read-only access token, which is the same on every node and is accepted only
-    from the node's own machine. Any node's console shows the whole cluster.
+    If you run this on the node's machine as its user, the URL lets you make changes. It works once,
+    within two minutes. A node that has no HTTP server starts one on 127.0.0.1 for the console.
+
+    In other cases, and with --api or --url, the URL includes a read-only token, which is the same
+    on every node and is accepted only from the node's own machine. Any node's console shows the
+    whole cluster.
 
     Examples:
         microos console
         curl "$(microos console --api)overview"
         microos console --url http://127.0.0.1:8000/microos
     """
-    return ConsoleAccess(features_of(node).kernel.http_address, node.http_token)
+    kernel = features_of(node).kernel
+    if url or not caller.is_owner:
+        return ConsoleAccess(kernel.http_address, node.http_token)
+    if not _is_reachable_over_loopback(kernel.http_address):
+        # The HTTP layer builds on these operations, so it can't be imported like a lower one.
+        servers = import_module("microos.http._console_server")
+        try:
+            kernel.http_address = servers.start_console_server(node)
+        except OSError as error:
+            raise UnavailableError(f"cannot listen on 127.0.0.1 for HTTP: {error}") from error
+    # An enforced policy requires an account even of the owner.
+    is_read_only = api or caller.access.mode == "enforce"
+    code = "" if is_read_only else kernel.console_logins.issue_code()
+    return ConsoleAccess(kernel.http_address, node.http_token, code)
+
+
+def _is_reachable_over_loopback(address: str) -> bool:
+    if not address:
+        return False
+    return is_loopback(address) or parse_address(address).host in ("0.0.0.0", "::")
 
 
 # This is a streaming operation, so that heartbeats prevent a client timeout during a long handover.

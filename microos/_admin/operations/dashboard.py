@@ -29,7 +29,7 @@ from microos._admin.registry import AdminCaller, view
 from microos._base.limits import RING_SLOTS
 from microos._base.version import microos_version
 from microos._node.internals import features_of
-from microos._security.access import current_identity
+from microos._security.access import ADMIN, OWNER_NAME, actor, current_identity
 from microos.monitor._findings import Finding, FindingLink
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class ClusterSummary(Struct):
 async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name, members and health, and the authenticated account."""
 
-    cluster, account = ClusterView(node), current_identity()
+    cluster = ClusterView(node)
     nodes = [NodeState(*each) for each in cluster.states.items()]
     findings = await current_findings(node)
     kinds = Counter(finding.kind for finding in findings)
@@ -115,9 +115,7 @@ async def summarize(node: Node) -> ClusterSummary:
         address=node.address,
         version=microos_version(),
         secured=features_of(node).kernel.keyring is not None,
-        user=ConsoleUser(account.name, sorted(account.scopes))
-        if account
-        else ConsoleUser(None, []),
+        user=_console_user(),
         nodes=nodes,
         alerts=AlertCounts(
             len(findings),
@@ -129,6 +127,15 @@ async def summarize(node: Node) -> ClusterSummary:
         ),
         health=levels,
     )
+
+
+def _console_user() -> ConsoleUser:
+    if account := current_identity():
+        return ConsoleUser(account.name, sorted(account.scopes))
+    who = actor.get()
+    if who is not None and who.kind == "owner":
+        return ConsoleUser(OWNER_NAME, [ADMIN])
+    return ConsoleUser(None, [])
 
 
 @view("view.findings", "GET /findings", scope="microos:node:read", resource="doctor")

@@ -93,11 +93,29 @@ async function requestToken(server, fields) {
   setLogin({ token: tokens.access_token, refresh, server });
 }
 
+// Exchanges the one-time code from `microos console` for a session. Returns the error, if any.
+async function redeem(code) {
+  const response = await fetch("console/login", {
+    method: "POST",
+    credentials: "omit",
+    headers: { authorization: `Bearer ${code}`, "x-microos-console": "1" },
+  }).catch(() => null);
+  const body = await response?.json().catch(() => null);
+  if (!body?.token) return new ApiError(response?.status, body).message;
+  setLogin({ token: body.token });
+  return "";
+}
+
 // Consumes the token or authorization code in the URL. Returns the login error, or "" if none.
 export async function finishLogin() {
-  const token = new URLSearchParams(location.hash.slice(1)).get("token");
+  const fragment = new URLSearchParams(location.hash.slice(1));
+  const token = fragment.get("token");
   const query = new URLSearchParams(location.search);
-  if (token) {
+  if (fragment.has("code")) {
+    history.replaceState(null, "", redirectUri());
+    const error = await redeem(fragment.get("code"));
+    if (error && !login) return error;
+  } else if (token) {
     setLogin({ token });
     history.replaceState(null, "", redirectUri());
   } else if (query.has("state")) {

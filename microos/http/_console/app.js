@@ -87,6 +87,8 @@ function App() {
 }
 
 const root = document.getElementById("app");
+// Opening a new URL from `microos console` in this tab changes only the fragment.
+addEventListener("hashchange", () => location.hash.startsWith("#code=") && location.reload());
 const loginError = await api.finishLogin();
 root.replaceChildren();
 if (loginError || !api.hasLogin()) {

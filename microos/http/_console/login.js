@@ -8,7 +8,9 @@ export function Login({ initialError }) {
   const [error, setError] = useState(initialError);
   const onSubmit = (event) => {
     event.preventDefault();
-    api.setLogin({ token: token.trim().replace(/.*#token=/, "") });
+    const [code] = token.trim().match(/#code=.*/) ?? [];
+    if (code) history.replaceState(null, "", code);
+    else api.setLogin({ token: token.trim().replace(/.*#token=/, "") });
     location.reload();
   };
   const logIn = (server) => () =>
@@ -32,7 +34,7 @@ export function Login({ initialError }) {
             </button>
           `
         }
-        <p class="soft">Run this command to get a console URL that includes the token:</p>
+        <p class="soft">Run this command on the node's machine, and open the URL that it prints:</p>
         <pre class="code">microos console</pre>
         <label class="f">
           <span>URL or token</span>
@@ -56,7 +58,7 @@ export function Login({ initialError }) {
             `
           }
         </div>
-        <p class="dim">The node's token is read-only. To make changes, log in with an account.</p>
+        <p class="dim">From another machine, log in with an account.</p>
       </form>
     </main>
   `;

@@ -135,7 +135,7 @@ function Accounts({ accounts }) {
         title="No accounts yet"
         example="microos account create ann --user --scope microos:admin"
       >
-        Without accounts, this console is read-only.
+        Without accounts, only the node's owner can make changes here.
       <//>
     `;
   }

@@ -1,0 +1,69 @@
+"""Lets the owner of a node use the web console without an account.
+
+    microos console ──Unix socket──▶ issue_code ──URL──▶ browser ──▶ redeem ──▶ session token
+
+Only the user who runs a node can connect to its Unix socket, and that user can already run every
+command. A URL is easily leaked, through a terminal's scrollback or a browser's history, so it holds
+only a code that works once and expires quickly. Codes and sessions live in this node's memory, and
+end with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import sha256
+
+CODE_TTL = 120.0
+"""Seconds within which a URL must be opened."""
+
+SESSION_TTL = 12 * 3600.0
+
+ENTRIES_MAX = 64
+"""The number of codes, and of sessions, beyond which the oldest is dropped."""
+
+SESSION_PREFIX = "owner-"
+"""Distinguishes a session token from the node's token and from those of accounts."""
+
+
+class ConsoleLogins:
+    """The unused codes and the open sessions of one node. Any thread may use it.
+
+    Args:
+        now: Returns the time in seconds.
+        entropy: Returns `n` random bytes.
+    """
+
+    def __init__(self, now: Callable[[], float], entropy: Callable[[int], bytes]) -> None:
+        self._now = now
+        self._entropy = entropy
+        # Both map a digest to its expiry, so the time that a lookup takes reveals no secret.
+        self._codes: dict[bytes, float] = {}
+        self._sessions: dict[bytes, float] = {}
+
+    def issue_code(self) -> str:
+        """Return a new code. The caller must have verified that the owner asks for it."""
+        return self._add(self._codes, "", CODE_TTL)
+
+    def redeem(self, code: str) -> str | None:
+        """Exchange a code for a session token, or return None if it is used, old or unknown."""
+        # `pop` is atomic, so only one of two concurrent requests gets the code.
+        expires_at = self._codes.pop(_digest(code), None)
+        if expires_at is None or self._now() >= expires_at:
+            return None
+        return self._add(self._sessions, SESSION_PREFIX, SESSION_TTL)
+
+    def is_session(self, token: str) -> bool:
+        """Return whether a token belongs to a session that hasn't expired."""
+        expires_at = self._sessions.get(_digest(token))
+        return expires_at is not None and self._now() < expires_at
+
+    def _add(self, entries: dict[bytes, float], prefix: str, ttl: float) -> str:
+        secret = prefix + self._entropy(32).hex()
+        entries[_digest(secret)] = self._now() + ttl
+        for oldest in list(entries)[:-ENTRIES_MAX]:
+            entries.pop(oldest, None)
+        return secret
+
+
+def _digest(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()

@@ -1,0 +1,197 @@
+"""Serves the console on loopback from a node that has no HTTP server, once its owner asks for it.
+
+The application may be a WSGI project without the `http` extra, so this uses only the standard
+library. It is a thin transport: authentication (`_guard.py`), the operations (`_endpoint.py`) and
+the files (`_pages.py`) are those of the ASGI application. There are no probes, metrics or OAuth.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+import threading
+from contextlib import suppress
+from functools import partial
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import Any
+from urllib.parse import parse_qsl
+
+import trio
+
+from microos._base.forks import close_in_children
+from microos._execution.portal.front_ends import front_ends_of
+from microos._node.internals import features_of
+from microos._node.node import Node
+from microos._telemetry.span_recorder import internal_work
+from microos.errors import LimitError, MicroosError, RejectedError
+from microos.http._endpoint import (
+    BODY_MAX,
+    READ_TIMEOUT,
+    ApiRequest,
+    HttpBinding,
+    OperationEndpoint,
+    bindings,
+)
+from microos.http._guard import authenticate, check_scope, log_in_owner
+from microos.http._pages import Console
+from microos.http._responses import HEADERS, REQUEST_ERRORS, RawResponse, error_response
+
+API = "/api/v1"
+
+CONNECTIONS_MAX = 64
+"""The number of connections, and so of threads, beyond which new ones are closed."""
+
+SOCKET_TIMEOUT = 10.0
+"""Seconds for which a client may stall."""
+
+
+def start_console_server(node: Node) -> str:
+    """Serve the console until the node stops, and return the address. Call it in the node's thread.
+
+    Raises:
+        OSError: If no port is free.
+    """
+    server = _ConsoleServer(node)
+    features_of(node).kernel.tasks.spawn(server.accept_until_cancelled)
+    return f"127.0.0.1:{server.server_address[1]}"
+
+
+class _ConsoleServer(ThreadingTCPServer):
+    daemon_threads = True
+    request_queue_size = CONNECTIONS_MAX
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(("127.0.0.1", 0), _RequestHandler)
+        self.socket.setblocking(False)
+        close_in_children(self.socket, socket.socket.close)
+        self.node = front_ends_of(node).node_for_threads
+        self.console = Console()
+        self.routes = [
+            (_pattern(each.path), each, OperationEndpoint(each, lambda: node))
+            for each in bindings()
+        ]
+        self.is_closed = False
+        self._free = threading.Semaphore(CONNECTIONS_MAX)
+
+    async def accept_until_cancelled(self) -> None:
+        try:
+            while True:
+                await trio.lowlevel.wait_readable(self.socket)
+                try:
+                    self.process_request(*self.get_request())
+                except (OSError, RuntimeError):  # The process is out of descriptors or threads.
+                    await trio.sleep(0.5)
+        finally:
+            self.is_closed = True
+            self.socket.close()
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        if self._free.acquire(blocking=False):
+            super().process_request(request, client_address)
+        else:
+            self.shutdown_request(request)
+
+    def process_request_thread(self, request: Any, client_address: Any) -> None:
+        try:
+            super().process_request_thread(request, client_address)
+        finally:
+            self._free.release()
+
+
+def _pattern(path: str) -> re.Pattern[str]:
+    """Translate a route such as `/store/{bucket}/{key:path}`."""
+    path = re.sub(r"{(\w+):path}", r"(?P<\1>.*)", path.replace(".", r"\."))
+    return re.compile(API + re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", path))
+
+
+class _RequestHandler(BaseHTTPRequestHandler):
+    """Handles one request. HTTP/1.0 closes the connection after it, which also ends a stream."""
+
+    server: _ConsoleServer
+    timeout = SOCKET_TIMEOUT
+
+    def handle(self) -> None:
+        with suppress(OSError), internal_work():  # The browser may have gone.
+            super().handle()
+
+    def log_message(self, format: str, *arguments: Any) -> None:
+        """Log nothing, because any local user can send requests."""
+
+    def _handle(self) -> None:
+        try:
+            response = self._route()
+        except REQUEST_ERRORS as error:
+            response = error_response(error)
+        if response is not None:
+            self._begin(response.status, response.headers)
+            self.wfile.write(response.body)
+
+    do_GET = do_POST = do_PUT = do_DELETE = _handle
+
+    def _route(self) -> RawResponse | None:
+        path, _, query = self.path.partition("?")
+        server = self.server
+        if (self.command, path) == ("POST", "/console/login"):
+            return log_in_owner(self._scope(), lambda: server.node)
+        if self.command == "GET":
+            if path == "/":
+                return server.console.page()
+            if file := re.fullmatch("/console/([^/]+)/(.+)", path):
+                return server.console.file(*file.groups())
+        for pattern, binding, endpoint in server.routes:
+            if binding.method == self.command and (match := pattern.fullmatch(path)):
+                token = authenticate(self._scope(), lambda: server.node)
+                check_scope(token, binding.operation.scope)
+                request = ApiRequest(
+                    self.command,
+                    path.removeprefix(API),
+                    token,
+                    {name.lower(): value for name, value in self.headers.items()},
+                    match.groupdict(),
+                    dict(parse_qsl(query, keep_blank_values=True)),
+                    self._body(binding),
+                )
+                if not binding.is_event_stream:
+                    return endpoint.respond(request)
+                self._stream(endpoint, request)
+                return None
+        raise RejectedError(f"{self.command} {path}: no such endpoint", reason="unknown_endpoint")
+
+    def _scope(self) -> dict[str, Any]:
+        """Return the parts of an ASGI scope that the guard looks at."""
+        encode = partial(str.encode, encoding="latin-1")
+        return {
+            "method": self.command,
+            "scheme": "http",
+            "client": self.client_address,
+            "server": self.server.server_address,
+            "headers": [
+                (encode(name.lower()), encode(text)) for name, text in self.headers.items()
+            ],
+        }
+
+    def _body(self, binding: HttpBinding) -> bytes:
+        size = int(self.headers.get("content-length", 0)) if binding.has_body else 0
+        if not 0 <= size <= BODY_MAX:
+            raise LimitError(f"the request body exceeds {BODY_MAX} bytes")
+        return self.rfile.read(size)
+
+    def _stream(self, endpoint: OperationEndpoint, request: ApiRequest) -> None:
+        reader = endpoint.subscribe(request)
+        try:
+            chunk = reader.read(READ_TIMEOUT)  # An early error can still set the status.
+            self._begin(200, {**HEADERS, "Content-Type": "text/event-stream"})
+            with suppress(*REQUEST_ERRORS):  # The client sees the error when it reconnects.
+                while chunk and not self.server.is_closed:
+                    self.wfile.write(chunk)
+                    chunk = reader.read(READ_TIMEOUT)
+        finally:
+            with suppress(MicroosError):  # The node may have stopped.
+                reader.cancel()
+
+    def _begin(self, status: int, headers: dict[str, str]) -> None:
+        self.send_response(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
