@@ -12,8 +12,8 @@ RUN pip install --no-cache-dir --constraint /src/constraints.txt "/src[${EXTRAS}
 
 # The ID is numeric so that Kubernetes can verify `runAsNonRoot`.
 USER 10001:10001
-# MICROOS_NODE lets the `microos` command in the container find the node.
-ENV MICROOS_DATA_DIR=/data/node MICROOS_NODE=/data/node
+# The `microos` command in the container finds the node through this variable, too.
+ENV MICROOS_DATA_DIR=/data/node
 VOLUME /data
 EXPOSE 7946/tcp 7946/udp 7980/tcp
 

@@ -52,7 +52,8 @@ class MemberRestarted(msgspec.Struct, frozen=True, gc=False):
 class MemberSuspected(msgspec.Struct, frozen=True, gc=False):
     """A member is suspected of having failed. Emitted once per incarnation."""
 
-    _logged_as = ("warning", "suspected")
+    # Workers that boot together keep a machine busy enough for this. Only a death is a warning.
+    _logged_as = ("info", "suspected")
 
     node_id: NodeId
     incarnation: Incarnation
@@ -97,7 +98,7 @@ class MemberReaped(msgspec.Struct, frozen=True, gc=False):
 class SelfAccused(msgspec.Struct, frozen=True, gc=False):
     """This node refuted another node's report that it was suspect, dead or had left."""
 
-    _logged_as = ("warning", "accused")
+    _logged_as = ("info", "accused")
 
     by: NodeId | None
     incarnation: Incarnation

@@ -197,7 +197,7 @@ def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:
         command = Template(unit["ExecStart"].replace("%H", host.name)).substitute(environment)
         spec = Spec(
             shlex.split(command),
-            environment | {"MICROOS_NODE": state},  # The daemon ignores it, but commands need it.
+            environment | {"MICROOS_NODE": state},  # The commands need it.
             volumes={state: volume(host, Spec.user, unit["StateDirectoryMode"])},
             files={"/opt/microos/bin": str(PROGRAMS)},
             probes=[request(f"{host.ip}:7980", "/health/ready")],

@@ -119,7 +119,7 @@ class Deployment(Processes):
         if not result.stdout:  # It may time out on a busy machine.
             raise UnavailableError(result.stderr)
         findings: list[dict[str, Any]] = json.loads(result.stdout)
-        assert result.returncode == bool(findings), result
+        assert result.returncode == any(each["level"] != "info" for each in findings), result
         return findings
 
     def restart_one_by_one(self) -> None:

@@ -216,6 +216,7 @@ def test_the_placement_of_voters_is_checked() -> None:
     )
 
     assert alone.problem.endswith("only a can vote")
+    assert alone.level == "info"
     assert "secret" not in alone.advice
     assert " --cluster shop " in with_secret.advice
     assert "MICROOS_SECRET" in with_secret.advice

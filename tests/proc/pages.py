@@ -113,13 +113,12 @@ class Page:
         if "node" in self._names and services == self._services:
             return
         self._node.close()
-        os.environ.pop("MICROOS_NODE", None)  # It names the node that was just closed.
         block = microos.aio.open(*services)
         node = self._loop.run(block.__aenter__())
         self._node.callback(lambda: self._loop.run(block.__aexit__(None, None, None)))
         self._loop.run(node.wait_ready(TIMEOUT))
         self._names["node"], self._services = node, services
-        os.environ["MICROOS_NODE"] = node.address
+        self._address = node.address
 
     def _run_command(self, line: str) -> None:
         """Run a shell command, retrying while the cluster isn't ready for it."""
@@ -134,7 +133,7 @@ class Page:
                 assert time.monotonic() < end, (line, error)
             assert error is None, (line, error)
         elif line.endswith("&"):
-            joining = {**os.environ, "MICROOS_SEEDS": os.environ["MICROOS_NODE"]}
+            joining = {**os.environ, "MICROOS_SEEDS": self._address}
             command = ["bash", "-c", f"exec {line.removesuffix('&')} >&2"]
             process = subprocess.Popen(command, env=joining)
             self._stack.callback(process.wait)

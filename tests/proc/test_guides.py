@@ -220,6 +220,7 @@ def test_the_readme_example_keeps_its_stock_across_a_restart(folder: Folder) -> 
     [serve] = commands("../../README.md", "MICROOS_DATA_DIR=data uvicorn")
     orders = commands("../../README.md", "curl")
     responses = []
+    del folder.environment["MICROOS_NODE"]
 
     for shipped, order in enumerate(orders, start=1):
         server = folder.serve("env " + serve.partition("#")[0])
@@ -274,10 +275,14 @@ def test_django_commands_are_clients_and_its_tests_are_isolated(folder: Folder) 
     folder.write({"shop.py": f"from cluster import lazy_node\n{shop}", "manage.py": MANAGE})
     folder.write({"cluster.py": files["cluster.py"], "tests.py": DJANGO_TEST})
     folder.environment["MICROOS_DATA_DIR"] = "data"
-    (shell,), (request,) = commands("django.md", "MICROOS_NODE"), commands("django.md", "curl")
+    del folder.environment["MICROOS_NODE"]
+    (shell,), (request,) = (
+        commands("django.md", "MICROOS_DATA_DIR=data python"),
+        commands("django.md", "curl"),
+    )
     order = f"{shell} -v 0 -c 'import shop; print(shop.node.call(shop.take, \"book\", 1))' 2>&1"
 
-    assert "NoMemberError: no node of this user responds in ./data" in folder.run(f"! {order}")
+    assert "NoMemberError: the client could not find its cluster" in folder.run(f"! {order}")
     folder.serve(commands("django.md", "gunicorn")[0])
     assert json.loads(eventually(lambda: folder.run(request), "the server is up"))["left"] == 99
     assert "\nOK\n" in folder.run("python manage.py test 2>&1")
