@@ -6,7 +6,7 @@
     /tmp/microos-UID/LABEL-HOST:PORT             if TMPDIR is also unset or too long
 
 If the data directory can't hold a socket, `control.sock` is a symlink to one of the others. Beside
-each of those, the symlink `project-LABEL-HOST:PORT` leads to the project that the node was started
+each of those, the file `project-LABEL-HOST:PORT` names the project that the node was started
 in, which is how a command that names no node finds the one that it means.
 
 LABEL is the hash of the cluster label. The last three directories are accessible only to their
@@ -59,10 +59,11 @@ class LocalSocket:
         entry = _entry(cluster, address)
         self.socket = self._listen(entry, data_dir)
         with suppress(OSError):
-            link = private_directory(entry) / f"project-{entry}"
-            link.unlink(missing_ok=True)  # A killed node of another project may have left it.
+            note = private_directory(entry) / f"project-{entry}"
+            note.unlink(missing_ok=True)  # A killed node of another project may have left it.
             if not is_running_tests():  # A command must not mistake this node for the application.
-                self._link(link, _project_of(Path.cwd()))
+                self._files.append(note)
+                note.write_bytes(bytes(_project_of(Path.cwd())))
 
     def _listen(self, entry: str, data_dir: str | Path | None) -> socket.socket:
         if data_dir is None:
@@ -101,7 +102,7 @@ class LocalSocket:
         self._files.append(link)
 
     def close(self) -> None:
-        """Remove the socket file and its symlinks. The listener closes the socket itself."""
+        """Remove the socket and the files that lead to it. The listener closes the socket itself."""
         for path in self._files:
             with suppress(OSError):
                 path.unlink()
@@ -188,7 +189,8 @@ def _projects_of(entry: Path) -> list[Path]:
     """Return the project that a node was started in, and the one that holds its data directory."""
     found = []
     with suppress(OSError):
-        found.append(entry.with_name(f"project-{entry.name}").readlink())
+        note = entry.with_name(f"project-{entry.name}").read_bytes()
+        found.append(Path(os.fsdecode(note)))
         found.append(_project_of(entry.readlink().resolve().parent.parent))
     return found
 

@@ -22,7 +22,7 @@ from microos._base.types import Version
 from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
-from microos._security.access import actor
+from microos._security.access import OWNER_NAME, actor
 from microos._values import UNTYPED
 from microos._values.tags import MARKER
 from microos.config._access import document_resource, require_write
@@ -340,6 +340,8 @@ class ClusterDocuments:
 def _author(node_name: str) -> str:
     """Return a node's name, prefixed with the account on whose behalf this code is acting."""
     acting = actor.get()
+    if acting is not None and acting.kind == "owner":
+        return f"{OWNER_NAME}@{node_name}"
     if acting is None or acting.identity is None:
         return node_name
     account = acting.identity.name[: limits.LABEL_LENGTH - len(node_name) - 1]
