@@ -102,7 +102,7 @@ class LocalSocket:
         self._files.append(link)
 
     def close(self) -> None:
-        """Remove the socket and the files that lead to it. The listener closes the socket itself."""
+        """Remove the files. The listener closes the socket itself."""
         for path in self._files:
             with suppress(OSError):
                 path.unlink()

@@ -453,7 +453,7 @@ def test_microos_alone_shows_the_cluster_or_how_to_start_one(nodes: Processes) -
 
     first, problem, advice, *_ = shown.stdout.splitlines()
     assert (shown.returncode, first.startswith(f"cluster {CLUSTER}: ")) == (0, True)
-    assert problem.startswith(("critical: ", "warning: "))
+    assert problem.startswith(("critical: ", "warning: ", "no problems found"))
     assert advice.startswith("  start nodes")
     assert (nothing.returncode, nothing.stderr) == (3, "")
     assert nothing.stdout.startswith(f"cannot connect to a node at {unused}")

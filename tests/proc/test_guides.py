@@ -291,6 +291,7 @@ def test_django_commands_are_clients_and_its_tests_are_isolated(folder: Folder) 
 
 def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
     folder.write(blocks(CELERY, "python"))
+    del folder.environment["MICROOS_NODE"]
 
     worker = folder.start(commands(CELERY, "microos run")[0])
     (enqueue,) = commands(CELERY, "MICROOS_NODE")
@@ -326,6 +327,7 @@ def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -
 
 def test_the_trio_application_runs_until_sigterm(folder: Folder) -> None:
     folder.write(blocks("trio.md", "python"))
+    del folder.environment["MICROOS_NODE"]
 
     assert folder.run("python restock.py") == "left: 110\n"
     process = folder.start(commands("trio.md", "microos run")[0])
