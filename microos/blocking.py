@@ -13,10 +13,12 @@ For type hints, import the blocking variants of the node's classes from this mod
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -31,6 +33,7 @@ from microos._node import node as _node
 from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._startup.open import opener
+from microos._startup.supervision import supervise
 from microos.service._service import Service
 from microos.settings import Settings
 
@@ -99,7 +102,7 @@ def lazy(
     Use this function if your server forks its workers, as gunicorn and Celery do, and store the
     result in a global variable. The node stops when the process exits or when you call `close()`.
     Invalid settings are reported immediately; any other exception that `microos.open` can raise is
-    deferred until first use.
+    deferred until first use. A node that fails is closed and opened again.
 
     Args:
         services: The services that this node provides.
@@ -222,7 +225,21 @@ class LazyNode:
                     self._failure = error
                     raise
                 self._block, self._failure = block, None
+                supervise(self._node, partial(self._replace, self._node))
             return self._node  # Read this while holding the lock, because `close` resets it.
+
+    def _replace(self, failed: Any) -> None:
+        """Reopen a failed node without waiting for its next use, because it may run tasks."""
+        with self._lock:
+            block = self._block
+            if block is None or self._node is not failed:
+                return
+            self._block = None
+            self._node = None
+            with _logging_errors():
+                block.__exit__(None, None, None)
+        with _logging_errors():  # The next use, such as a health probe, tries again.
+            self._opened()
 
     def close(self) -> None:
         """Stop this process's node if it is open. Using the proxy again reopens the node."""
@@ -238,6 +255,14 @@ class LazyNode:
 
     def __repr__(self) -> str:
         return repr(self._node) if self._node is not None else "<Node, not open yet>"
+
+
+@contextmanager
+def _logging_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        logging.getLogger("microos").exception("an error occurred while replacing a failed node")
 
 
 def _forget_all() -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import logging
 import os
+import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -363,7 +364,7 @@ def _run(
         return report_error("microos-node", error)
 
 
-def http_server(address: Address | None) -> HttpServer | None:
+def http_server(address: Address | socket.socket | None) -> HttpServer | None:
     """Return the server for `--http`, which binds its socket immediately."""
     if address is None:
         return None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -33,6 +34,7 @@ from microos._cli.supervisor import (
 from microos._node.internals import features_of
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, SettingsError
+from microos.http._listener import listen
 from microos.log._output import log_node_event, uninstall
 from microos.settings import Settings
 
@@ -131,11 +133,15 @@ def main(arguments: Sequence[str]) -> int:
     )
     if options.workers is None:
         return process(None)
+    if options.http is not None:
+        # All workers accept from one socket, so the probes respond as long as any of them runs.
+        try:
+            process = replace(process, http=listen(options.http))
+        except MicroosError as error:
+            return report_error(PROGRAM, error)
     logs(daemon.NO_FILE)
     try:
-        # Only one process can listen on the HTTP port.
-        processes = [process, *[replace(process, http=None)] * (options.workers - 1)]
-        return _WorkerPool([Worker(str(n), each) for n, each in enumerate(processes, 1)]).run()
+        return _WorkerPool([Worker(str(n + 1), process) for n in range(options.workers)]).run()
     finally:
         uninstall()
 
@@ -149,7 +155,7 @@ class ServiceProcess:
     start_logging: Callable[[], object]
     front_end: str | None = None
     middleware: Sequence[str] = ()
-    http: Address | None = None
+    http: Address | socket.socket | None = None
     may_share: bool = True
     """Whether sibling processes may be workers that share the data directory."""
 
@@ -206,6 +212,7 @@ class ServiceProcess:
                     link.report("left")
 
             if link is not None:
+                features_of(node).probes.unready_workers = lambda: link.unready_workers
                 link.report("opened")
             features_of(node).kernel.tasks.spawn(report_ready)
 
@@ -269,11 +276,12 @@ def _run_with_asyncio(
 
 
 class _WorkerPool(Supervisor):
-    """Keeps workers running, once one of each kind has shown that the application starts."""
+    """Keeps workers running, once one of them has shown that the application starts."""
 
     def __init__(self, workers: Sequence[Worker]) -> None:
         super().__init__(workers)
-        self._known_to_start: list[object] = []
+        self._is_known_to_start = False
+        self._unready_workers = 0
 
     def on_signal(self, number: int) -> None:
         if not self.is_stopping:
@@ -283,8 +291,9 @@ class _WorkerPool(Supervisor):
             worker.stop(command="abort", timeout=EXIT_TIMEOUT + 1.0)
 
     def on_report(self, worker: Worker, event: str, detail: str) -> None:
-        if event == "opened" and worker.main not in self._known_to_start:
-            self._known_to_start.append(worker.main)
+        if event == "opened":
+            self._is_known_to_start = True
+            worker.send(self._unready_workers)
         elif event == "imported":
             worker.send("start")
         elif event == "left":  # A restarted worker would undo `microos leave`.
@@ -296,7 +305,7 @@ class _WorkerPool(Supervisor):
                 self.exit_code = self.exit_code or (1 if code < 0 else code)
             return
         fields: dict[str, Any] = {"worker": worker.name, "reason": describe_exit(code)}
-        if worker.main in self._known_to_start:
+        if self._is_known_to_start:
             log_node_event(record("warning", "worker.exited", fields | {"delay": worker.restart()}))
             if not worker.is_ready:
                 # It announced no service, so only a sibling can tell the cluster about the failure.
@@ -306,6 +315,13 @@ class _WorkerPool(Supervisor):
             log_node_event(record("error", "worker.failed_to_start", fields))
             self.exit_code = max(code, 1)
             self._stop()
+
+    def on_turn(self) -> None:
+        unready = sum(not worker.is_ready for worker in self.workers)
+        if unready != self._unready_workers:
+            self._unready_workers = unready
+            for worker in self.workers:
+                worker.send(unready)
 
     def _stop(self) -> None:
         self.is_stopping = True

@@ -59,6 +59,8 @@ class WorkerLink:
         self._connection = connection
         self.requests = StopRequests(aborts_on_repeat=False)
         self.may_start = threading.Event()
+        self.unready_workers = 0
+        """How many of the supervisor's workers aren't ready, if it reports that."""
         self.on_orphaned: Callable[[], None] = lambda: None
 
     def report(self, event: str, detail: str = "") -> None:
@@ -75,6 +77,8 @@ class WorkerLink:
                         os.kill(os.getpid(), signal.SIGTERM)
                     case "abort":
                         self.requests.add(signal.SIGTERM, aborts=True)
+                    case int(count):
+                        self.unready_workers = count
                     case LogRecord() as event:
                         log_node_event(event, emit=False)
         os.kill(os.getpid(), signal.SIGTERM)
@@ -129,7 +133,7 @@ class Worker:
     start_at: float = 0.0
     kill_at: float = inf
 
-    def send(self, command: str | LogRecord) -> None:
+    def send(self, command: str | int | LogRecord) -> None:
         if self.control is not None:
             with suppress(OSError):  # The worker has just exited.
                 self.control.send(command)

@@ -7,7 +7,7 @@ no cluster yet ─▶ in the group and caught up ─▶ all readiness conditions
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING
@@ -36,6 +36,9 @@ POLL_INTERVAL = 0.05
 LOG_WAITING_AFTER = 10.0
 """Seconds after which a node logs why it isn't ready. Seed problems are logged immediately."""
 
+CUT_OFF_AFTER = 5.0
+"""Seconds without a quorum before a node reports an outage, unless elections take longer."""
+
 
 @dataclass(eq=False, repr=False)
 class NodeReadiness:
@@ -54,7 +57,13 @@ class NodeReadiness:
         self.has_data = trio.Event()
         """Set once every readiness condition has been met."""
         self.failed = trio.Event()
-        """Set when the node's storage has failed permanently."""
+        """Set when the node can't continue without a restart."""
+        self.failure = ""
+        """Why `failed` is set."""
+        self.siblings: Callable[[], Awaitable[Sequence[str]]] = _no_siblings
+        """Returns the node IDs of the other workers, which are empty until they have opened."""
+        self.member: NodeReadiness | None = self
+        """The readiness of the data directory's member, or None while a sibling worker runs it."""
         self.disk_problem = ""
         """Why this node can't create its Raft log (a full or failed disk), or an empty string."""
         self.unreachable = ""
@@ -69,6 +78,28 @@ class NodeReadiness:
                 log. The condition latches: once met, it is never checked again.
         """
         self._unmet.append(missing)
+
+    def fail(self, reason: str) -> None:
+        """Report that only a restart can help this node."""
+        self.failure = self.failure or reason
+        self.failed.set()
+
+    def fault(self) -> str:
+        """Return what is broken in this node, in words that are fit for strangers."""
+        if self.failed.is_set():
+            return "the node has failed; its log says why"
+        return "the node's disk is failing" if self.storage == "failed" else ""
+
+    def outage(self) -> str:
+        """Return why durable requests have been failing, in words that are fit for strangers."""
+        group = self._current.group
+        if self.storage == "full":
+            return "the node's disk is full"
+        if group is None or not self._current.caught_up.is_set():
+            return ""
+        limit = max(CUT_OFF_AFTER, 3 * self._local.settings.raft.election_timeout_max)
+        is_cut_off = self._clock.now() > group.freshness.confirmed_at + limit
+        return "the node can't reach a majority of the voters" if is_cut_off else ""
 
     @property
     def is_ready(self) -> bool:
@@ -201,3 +232,7 @@ class NodeReadiness:
         if self._current.group is None:
             problems += seeds.bootstrap_problems(local.address) + self._finder.problems()
         return problems
+
+
+async def _no_siblings() -> Sequence[str]:
+    return ()

@@ -475,7 +475,7 @@ class Node(NodeHandle):
         Cancelling the wait has no side effects.
         """
         await self._kernel.readiness.failed.wait()
-        return self._kernel.readiness.reason()
+        return self._kernel.readiness.failure
 
     async def leave(self) -> None:
         """Decommission this node, as `microos leave` does. Exit the `open()` block afterward.

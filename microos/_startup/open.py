@@ -68,6 +68,7 @@ from microos._node.node import Node
 from microos._security.access import POLICY_LOAD_TIMEOUT
 from microos._startup.destination import find_cluster, is_directory
 from microos._startup.isolation import without_application
+from microos._startup.supervision import keep_the_site_up
 from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
 from microos._storage.system import SystemDisk, borrow_directory
@@ -386,6 +387,7 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
                         await features.host.start()
                     yield node
             finally:
+                kernel.tasks.spawn(keep_the_site_up)
                 await kernel.shutdown.coordinate()
 
 

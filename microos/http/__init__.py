@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from microos.http._application import create_app
     from microos.http._authentication import AsgiAuthMiddleware, WsgiAuthMiddleware, requires
     from microos.http._httpx import HttpxTransport
+    from microos.http._probes import WsgiProbeMiddleware
     from microos.http._requests import RequestsAdapter
 
 __all__ = [
@@ -18,6 +19,7 @@ __all__ = [
     "HttpxTransport",
     "RequestsAdapter",
     "WsgiAuthMiddleware",
+    "WsgiProbeMiddleware",
     "create_app",
     "requires",
 ]

@@ -11,7 +11,8 @@
 | `/` | the web console (`_pages.py`) |
 | `/console/login` | redeems the one-time URL that `microos console` prints |
 | `/health/live` | liveness probe: 200 while the node's event loop responds, otherwise 503 |
-| `/health/ready` | readiness probe: 200 while the node is ready and healthy, otherwise 503 |
+| `/health/ready` | for rollouts: 200 while every worker is ready and healthy, otherwise 503 |
+| `/health/serving` | for load balancers: 200 while requests can succeed, otherwise 503 |
 | `/metrics` | the metrics of this process; this works without a node (`_scrapes.py`) |
 | `/metrics/cluster` | the metrics of every process, and of the cluster itself |
 | `/api/v1/…` | the admin operations that declare `http` (`_endpoint.py`), behind `_guard.py` |
@@ -36,7 +37,7 @@ from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.responses import Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -71,6 +72,7 @@ from microos.http._endpoint import (
 from microos.http._guard import authenticate, check_scope, handle_of_node, log_in_owner
 from microos.http._openapi import document, endpoint_schemas
 from microos.http._pages import Console
+from microos.http._probes import PROBES, probe_response, run_probe
 from microos.http._responses import (
     HEADERS,
     REQUEST_ERRORS,
@@ -140,24 +142,11 @@ def create_app(node: Any = None) -> Starlette:
     # Probes have their own threads, so that a flood of other requests can't delay them.
     probes = SlowRequestThreads(PROBES_MAX, PROBES_WAITING)
 
-    async def probe(check: Callable[[], Response], request: Request) -> Response:
+    async def probe(name: str, request: Request) -> Response:
         try:
-            return await probes.run(check)
-        except (MicroosError, RuntimeError) as error:
-            return _health("", hide_error(error))
-
-    def live() -> Response:
-        return _health(get_node().statistics().name, "")
-
-    def ready() -> Response:
-        found = get_node()
-        readiness = features_of(found).health_reports.readiness()
-        # A check's note may be the text of an exception, so it requires authentication.
-        checks = [
-            {"service": check.service, "name": check.name, "state": check.state}
-            for check in readiness.checks
-        ]
-        return _health(found.name, readiness.summary, checks=checks)
+            return _response(await probes.run(partial(run_probe, name, get_node, has_details=True)))
+        except OverloadedError as error:
+            return _response(probe_response(hide_error(error)))
 
     scrapes = SlowRequestThreads(SCRAPES_MAX, SCRAPES_WAITING)
 
@@ -192,8 +181,7 @@ def create_app(node: Any = None) -> Starlette:
 
     return Starlette(
         routes=[
-            Route("/health/live", partial(probe, live)),
-            Route("/health/ready", partial(probe, ready)),
+            *[Route(f"/health/{name}", partial(probe, name)) for name in PROBES],
             Route("/metrics", lambda request: _response(scrape_process(request.headers))),
             Route("/metrics/cluster", cluster_metrics),
             Mount(
@@ -236,11 +224,6 @@ def _handle_routing_error(request: Request, error: Exception) -> Response:
     response.status_code = error.status_code
     response.headers.update(error.headers or {})
     return response
-
-
-def _health(node: str, problem: str, **more: Any) -> Response:
-    content = {"status": "fail" if problem else "pass", "node": node, "reason": problem, **more}
-    return JSONResponse(content, status_code=503 if problem else 200)
 
 
 class SlowRequestThreads:

@@ -21,9 +21,9 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from microos._base.networks import client_of
 from microos._base.types import Address
 from microos._telemetry.log_record import log_event
-from microos.errors import UnavailableError
 from microos.http._application import create_app
 from microos.http._clients import log_sparingly
+from microos.http._listener import BACKLOG, listen
 
 STOP_TIMEOUT = 2
 """Seconds to wait for in-flight requests when the server stops."""
@@ -37,7 +37,6 @@ DESCRIPTOR_DIVISOR = 4
 CONNECTIONS_MAX = 1024
 """The connection limit if file descriptors are plentiful, which bounds the memory for buffers."""
 
-BACKLOG = 2048
 
 EVICTIONS_MAX = 32
 """The connections displaced per loop iteration. Their descriptors stay open until the next one."""
@@ -251,23 +250,14 @@ class HttpServer:
     """An HTTP server that binds its socket immediately and serves requests after `start`.
 
     Args:
-        address: The address to listen on. Port 0 picks a free port.
+        address: The address to listen on, or a listening socket that several workers share.
 
     Raises:
         UnavailableError: If the address can't be bound.
     """
 
-    def __init__(self, address: Address) -> None:
-        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-        try:
-            self._socket = socket.create_server(
-                (address.host, address.port), family=family, backlog=BACKLOG
-            )
-        except OSError as error:
-            raise UnavailableError(
-                f"cannot listen on {address} for HTTP: {error.strerror}; choose another address",
-                reason="bind",
-            ) from error
+    def __init__(self, address: Address | socket.socket) -> None:
+        self._socket = address if isinstance(address, socket.socket) else listen(address)
         host, port, *_ = self._socket.getsockname()
         self.address = Address(host, port)
 

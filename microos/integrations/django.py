@@ -28,19 +28,21 @@ from typing import Any, TypeVar
 from microos._base import limits
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
+from microos.http._probes import PATHS, run_probe
 from microos.integrations._frameworks import logger, process_node
 
 try:
-    from asgiref.sync import sync_to_async
+    from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
     from django import conf
     from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
     from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+    from django.http import HttpRequest, HttpResponse
     from django.utils import timezone
     from django.utils.crypto import salted_hmac
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "django")) from error
 
-__all__ = ["MicroosCache", "SessionStore"]
+__all__ = ["MicroosCache", "ProbeMiddleware", "SessionStore"]
 __dir__ = dir_of_exports(globals())
 
 _T = TypeVar("_T")
@@ -383,3 +385,43 @@ class SessionStore(SessionBase):  # type: ignore[misc]
             return None
         expires, _, data = payload.decode().partition(" ")
         return data if float(expires) > timezone.now().timestamp() else None
+
+
+class ProbeMiddleware:
+    """Serves the health probes `live`, `ready` and `serving` under `/microos/health/`.
+
+    List it first in `MIDDLEWARE`, so that a load balancer's requests needn't pass `ALLOWED_HOSTS`.
+
+    Args:
+        get_response: The next middleware, which Django provides.
+
+    Example:
+        >>> MIDDLEWARE = ["microos.integrations.django.ProbeMiddleware"]
+    """
+
+    sync_capable = True
+    """Tells Django that this middleware works under WSGI."""
+    async_capable = True
+    """Tells Django that this middleware works under ASGI."""
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        self._get_response = get_response
+        self._is_async = iscoroutinefunction(get_response)
+        if self._is_async:
+            markcoroutinefunction(self)
+
+    def __call__(self, request: HttpRequest) -> Any:
+        """Respond to a probe, or pass the request on."""
+        probe = PATHS.get(request.path_info)
+        if probe is None:
+            return self._get_response(request)
+        if self._is_async:
+            return sync_to_async(_probe_response, thread_sensitive=False)(probe)
+        return _probe_response(probe)
+
+
+def _probe_response(probe: str) -> HttpResponse:
+    found = run_probe(probe, process_node)
+    response = HttpResponse(found.body, status=found.status, headers=found.headers)
+    response._has_been_logged = True  # Django would mail each failing probe to the `ADMINS`.
+    return response

@@ -11,6 +11,7 @@ from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._execution.current_node import nodes, using_node
 from microos.errors import MicroosError
+from microos.http._probes import WsgiProbeMiddleware
 from microos.integrations._frameworks import open_if_available, public_response
 from microos.service._service import Service
 from microos.trace._web import WsgiTracingMiddleware
@@ -30,7 +31,7 @@ class Microos:
     The node opens at a worker's first request, or earlier if you use it, and stops when the worker
     exits. Nothing is started on import, so the extension is safe with `gunicorn --preload`.
     Requests are traced, and microos errors that the application doesn't handle become HTTP error
-    responses.
+    responses. The health probes are served under `/microos/health/`.
 
     Args:
         app: The application. With an application factory, leave it out and call `init_app` later.
@@ -89,7 +90,7 @@ class Microos:
                 body: Iterable[bytes] = traced(environment, start_response)
                 return body
 
-        app.wsgi_app = wsgi_app  # type: ignore[method-assign, assignment]
+        app.wsgi_app = WsgiProbeMiddleware(wsgi_app, self.node)  # type: ignore[method-assign, assignment]
 
 
 def _handle_error(error: MicroosError) -> Response:

@@ -1,7 +1,7 @@
 """The Starlette integration, which FastAPI applications use through `microos.integrations.fastapi`.
 
     lifespan   open the node ─▶ the application's own lifespan ─▶ stop the node
-    request    tracing ─▶ errors ─▶ the application's middleware ─▶ errors ─▶ its handlers ─▶ route
+    request    probes ─▶ tracing ─▶ errors ─▶ its own middleware ─▶ errors ─▶ its handlers ─▶ route
 
 Errors are mapped by middleware rather than by an exception handler, so that the application's
 handlers always come first. The inner instance lets middleware such as CORS process the response,
@@ -13,21 +13,26 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import cached_property
 from typing import Any
 
 import trio
 
 from microos import aio
+from microos._base import app_server
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._execution.current_node import using_node
 from microos._startup.open import open as open_under_trio
+from microos._startup.supervision import supervise
 from microos.errors import MicroosError
+from microos.http._probes import PATHS, run_probe
 from microos.integrations._frameworks import public_response
 from microos.service._service import Service
 from microos.trace._web import AsgiTracingMiddleware
 
 try:
+    from anyio import CapacityLimiter, to_thread
     from starlette.applications import Starlette
     from starlette.middleware import Middleware
     from starlette.responses import Response
@@ -39,6 +44,8 @@ except ImportError as error:
 __all__ = ["install"]
 __dir__ = dir_of_exports(globals())
 
+PROBE_THREADS = 4
+
 
 def install(app: Starlette, *services: Service, **options: Any) -> None:
     """Run a node with a FastAPI or Starlette application.
@@ -46,6 +53,8 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
     The node opens before the application's own lifespan starts and stops after it has ended. In
     between, it is available as `microos.current_node()` and as `app.state.microos`. Requests are
     traced, and microos errors that the application doesn't handle become HTTP error responses.
+    The health probes are served under `/microos/health/`. If the node fails, the worker exits, so
+    that the server or the process manager replaces it.
 
     Args:
         app: The application, which must not have started yet.
@@ -72,6 +81,7 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
         open_node = open_under_trio if trio.lowlevel.in_trio_run() else aio.open
         async with open_node(*services, **options) as node:
             app.state.microos = node
+            supervise(node, app_server.fail_worker)
             try:
                 with using_node(node):
                     async with own_lifespan(started) as state:
@@ -85,6 +95,9 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
         if all(each.cls is not AsgiTracingMiddleware for each in app.user_middleware):  # type: ignore[comparison-overlap]
             app.user_middleware.insert(0, Middleware(AsgiTracingMiddleware))
         app.user_middleware.insert(0, Middleware(_CurrentNodeMiddleware, owner=app))
+        # An application that mounts `create_app` there has chosen to serve the detailed probes.
+        if all(getattr(route, "path", "") != "/microos" for route in app.routes):
+            app.user_middleware.insert(0, Middleware(_ProbeMiddleware, owner=app))
         return build()
 
     app.router.lifespan_context = lifespan
@@ -116,6 +129,31 @@ class _CurrentNodeMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         with using_node(self._state.microos):
             await self._app(scope, receive, send)
+
+
+class _ProbeMiddleware:
+    """Serves the probes ahead of middleware that would reject them, such as a host name check."""
+
+    def __init__(self, app: ASGIApp, owner: Starlette) -> None:
+        self._app = app
+        self._state = owner.state
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
+        if scope["type"] != "http" or path not in PATHS:
+            return await self._app(scope, receive, send)
+        found = await to_thread.run_sync(run_probe, PATHS[path], self._node, limiter=self._threads)
+        await Response(found.body, found.status, found.headers)(scope, receive, send)
+
+    @cached_property
+    def _threads(self) -> CapacityLimiter:
+        """Probes have their own threads, so that slow `def` routes can't delay them."""
+        return CapacityLimiter(PROBE_THREADS)
+
+    def _node(self) -> Any:
+        if self._state.microos is None:
+            raise RuntimeError("the application's lifespan isn't running")
+        return self._state.microos
 
 
 class _ErrorMiddleware:

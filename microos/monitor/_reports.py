@@ -120,6 +120,8 @@ class Readiness(msgspec.Struct, frozen=True):
     summary: str
     """The reason without addresses or exception text, for unauthenticated clients."""
     checks: list[CheckResult]
+    failing: str
+    """The part of the summary that is about failing checks."""
 
 
 class HealthReports:
@@ -219,7 +221,7 @@ class HealthReports:
         else:
             reason = "; ".join(f"{problem}: {note}" for problem, note in failed.items())
             summary = "; ".join(failed)
-        return Readiness(reason, summary, checks)
+        return Readiness(reason, summary, checks, "; ".join(failed))
 
     async def query_checks(
         self, service: str, nodes: Collection[str] | None, timeout: float

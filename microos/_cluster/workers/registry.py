@@ -46,6 +46,8 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     """Tells this registration from a copy, and from one that was made before a reboot."""
     may_still_run: bool = False
     """Set by the reader if the worker's node has closed, but has left application code running."""
+    has_left: bool = False
+    """Whether `microos leave` has decommissioned the directory's member in this process."""
 
     def conflict(self, other: "WorkerRegistration") -> str:
         """Return why `other` can't be a worker of the same application, or an empty string.
@@ -129,9 +131,12 @@ class WorkerRegistry(ABC):
         """Remove a stale registration."""
         await self._atomically(lambda: self._remove(path), may_abandon=True)
 
+    def others(self, live: Sequence[WorkerRegistration]) -> list[WorkerRegistration]:
+        return [each for each in live if each.pid != self._own.pid]
+
     def staying(self, live: Sequence[WorkerRegistration]) -> list[WorkerRegistration]:
         """Return the other workers that aren't stopping."""
-        return [each for each in live if each.pid != self._own.pid and not each.is_stopping]
+        return [each for each in self.others(live) if not each.is_stopping]
 
     async def try_to_stop(self, able: Collection[NodeId], *, expects_replacement: bool) -> bool:
         """Mark this worker as stopping and return True, or return False if it must keep waiting.
@@ -151,11 +156,18 @@ class WorkerRegistry(ABC):
                 known = {sibling.pid for sibling in (*live, *ended.values()) if sibling}
                 if staying or expects_replacement or self._starting_workers() - known:
                     return False
-            self._own = msgspec.structs.replace(self._own, is_stopping=True)
-            self._write()
+            self._update(is_stopping=True)
             return True
 
         return await self._atomically(decide)
+
+    async def mark_left(self) -> None:
+        """Tell the other workers that they must not restart the directory's member."""
+        await self._atomically(lambda: self._update(has_left=True))
+
+    def _update(self, **changes: object) -> None:
+        self._own = msgspec.structs.replace(self._own, **changes)
+        self._write()
 
     # The operating system, or the simulator.
 

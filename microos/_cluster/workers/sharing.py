@@ -75,7 +75,8 @@ class DirectorySharing:
         self.member_settings = settings
         self._siblings = siblings
         self._run_member = run_member
-        self._has_had_siblings = False
+        self._contemporaries: set[int] = set()
+        """The PIDs of the workers that have run at the same time as this one, including itself."""
 
     def observer_settings(self) -> Settings:
         """Return the settings of a worker's own node while a sibling holds the directory.
@@ -99,7 +100,9 @@ class DirectorySharing:
                 reason="failed",
             ) from error
         own.tasks.spawn(partial(self._follow_siblings, own))
+        own.readiness.siblings = self._other_workers
         if is_observer:
+            own.readiness.member = None
             bind, _ = port_ranges(self.member_settings)
             if 0 < bind.first == bind.last and not is_loopback(str(own.local.address)):
                 log_event(
@@ -117,6 +120,10 @@ class DirectorySharing:
             if not self.member_settings.seeds:
                 own.quorum_probe.restarts_voter = True
 
+    async def _other_workers(self) -> list[NodeId]:
+        live, _ = await self._siblings.read()
+        return [each.node_id for each in self._siblings.others(live)]
+
     async def _take_over(self, own: Kernel) -> None:
         """Take over as the directory's member once the directory lock is released.
 
@@ -128,6 +135,8 @@ class DirectorySharing:
             while not self._siblings.is_directory_free():
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
             try:
+                if await self._is_directory_retired(own):
+                    return
                 await self._hold_directory(own)
             except (MicroosError, OSError) as error:
                 # Propagate errors that `open` must report, such as a cluster label mismatch or an
@@ -144,6 +153,22 @@ class DirectorySharing:
                         reason=reported,
                     )
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
+
+    async def _is_directory_retired(self, own: Kernel) -> bool:
+        """Return whether the member must stay down, and if so, pass its fate on to `own`."""
+        try:
+            live, ended = await self._siblings.read()
+        except FileNotFoundError:
+            live, ended = [], {}
+        if self._siblings.others(live) == live:
+            # A takeover would create a new cluster, which this worker's node could never join.
+            own.readiness.fail(f"{self._siblings.directory} was deleted while it was in use")
+            return True
+        departures = [each for each in (*live, *ended.values()) if each and each.has_left]
+        if any(each.pid in self._contemporaries for each in departures):
+            own.shutdown.leave_confirmed.set()
+            return True
+        return False
 
     async def _hold_directory(self, own: Kernel) -> None:
         try:
@@ -169,6 +194,9 @@ class DirectorySharing:
             name=member.name,
         )
         member.members.update_seeds([own.local.address], [])
+        member.tasks.spawn(partial(_pass_on_failure, member, own))
+        member.tasks.spawn(partial(self._pass_on_departure, member, own))
+        own.readiness.member = member.readiness
         try:
             # If publishing the addresses fails, the member can still dial the other workers.
             with suppress(OSError):
@@ -176,7 +204,13 @@ class DirectorySharing:
                 await self._siblings.publish(addresses, own.node_id, is_observer=True)
             await self._follow_siblings(member)
         finally:
+            own.readiness.member = None
             await self._check_for_successor(member)
+
+    async def _pass_on_departure(self, member: Kernel, own: Kernel) -> None:
+        """Apply `microos leave` to the application's node, which its host is watching."""
+        await member.shutdown.leave_confirmed.wait()
+        own.shutdown.leave_confirmed.set()
 
     async def _follow_siblings(self, node: Kernel) -> None:
         """Use the live sibling workers as seeds for `node`.
@@ -194,7 +228,7 @@ class DirectorySharing:
             changed = trio.Event()
             try:
                 live, ended = await self._siblings.read()
-                self._has_had_siblings |= len(live) > 1
+                self._contemporaries.update(sibling.pid for sibling in live)
                 found = [address for sibling in live for address in sibling.addresses]
                 node.members.update_seeds(
                     [a for a in found if a not in known], [a for a in known if a not in found]
@@ -232,6 +266,9 @@ class DirectorySharing:
     async def prepare_stop(self, own: Kernel) -> None:
         """Coordinate with sibling workers before this process's own node shuts down."""
         with trio.CancelScope(shield=True):
+            if own.shutdown.leave_confirmed.is_set() and own.readiness.member is not None:
+                with suppress(OSError):
+                    await self._siblings.mark_left()
             await self._wait_for_replacement(own)
             if not own.settings.raft.observer:
                 await self._check_for_successor(own)
@@ -255,7 +292,7 @@ class DirectorySharing:
         started_at = clock.now()
         # The application server only spawns a replacement after a worker has exited, so the last
         # remaining worker must not wait for one.
-        is_replaced = self._has_had_siblings and siblings.is_being_recycled()
+        is_replaced = len(self._contemporaries) > 1 and siblings.is_being_recycled()
         with suppress(OSError):
             while own.readiness.is_ready:
                 waited = clock.now() - started_at
@@ -270,6 +307,12 @@ class DirectorySharing:
                 if await siblings.try_to_stop(able, expects_replacement=is_expected):
                     return
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
+
+
+async def _pass_on_failure(member: Kernel, own: Kernel) -> None:
+    """Fail the application's node along with the member, so that its host replaces both."""
+    await member.readiness.failed.wait()
+    own.readiness.fail(member.readiness.failure)
 
 
 async def _retire(member: Kernel, node_id: NodeId) -> bool:

@@ -23,18 +23,17 @@ import fcntl
 import hashlib
 import os
 import shutil
-import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 import trio
 
-from microos._base import platform
+from microos._base import app_server, platform
 from microos._base.forks import close_in_children
 from microos._cluster.workers.registry import (
     REPLACEMENT_STARTUP,
@@ -191,7 +190,7 @@ class SiblingRegistry(WorkerRegistry):
         self._stays_in_use = True
 
     def is_being_recycled(self) -> bool:
-        return _has_reached_request_limit()
+        return app_server.has_reached_request_limit()
 
     async def close(self) -> None:
         """Unregister this process. The last worker also removes a temporary directory."""
@@ -370,20 +369,6 @@ def parent_server() -> int | None:
         parent.command_line == own.command_line or parent.stack_address == own.stack_address != ""
     )
     return own.parent_pid if is_same_executable or "gunicorn.arbiter" in sys.modules else None
-
-
-def _has_reached_request_limit() -> bool:
-    """Return whether the server is recycling this worker, and will therefore start another.
-
-    Neither gunicorn nor uvicorn exposes this information to the application, so we inspect the
-    object that handles SIGTERM.
-    """
-    server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
-    with suppress(AttributeError, TypeError):
-        return bool(server.nr >= server.max_requests)
-    with suppress(AttributeError, TypeError):
-        return bool(server.server_state.total_requests >= server.config.limit_max_requests)
-    return False
 
 
 def _start_time(pid: int) -> str:

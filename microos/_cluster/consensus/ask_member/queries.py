@@ -22,7 +22,6 @@ from typing import Generic, TypeVar
 
 from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
-from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.ask_member.failover import MemberAsker
@@ -31,7 +30,6 @@ from microos._security.access import actor, on_behalf_of
 from microos.errors import (
     RejectedError,
     UnauthorizedError,
-    UnavailableError,
 )
 from microos.rpc.messages import LONG_POLL
 
@@ -96,12 +94,12 @@ class MemberQuery(Generic[Q, R]):
         self._prepare = prepare
         self._wait = wait
         self._keeps_actor = keeps_actor
-        self._serving = CancelScopes()
         if not kernel.settings.client:
-            kernel.calls.serve(endpoint, self._serve)
-            kernel.shutdown.on_stop(self._interrupt)
+            # A draining member may be the only one, as when gunicorn replaces its only worker.
+            kernel.calls.serve(endpoint, self._serve, while_draining=True)
             if authorize is not None:
-                kernel.gateway.serve(endpoint, partial(self._serve_untrusted, authorize, redact))
+                serve = partial(self._serve_untrusted, authorize, redact)
+                kernel.gateway.serve(endpoint, serve, while_draining=True)
 
     async def query(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
         """Run the query locally if possible, and otherwise on the first member that responds.
@@ -127,31 +125,23 @@ class MemberQuery(Generic[Q, R]):
 
     async def _serve(self, call: IncomingCall) -> bytes:
         request = self._decode_request(call.body)
-        with self._serving.open():
-            return encode(await self._confirm_and_respond(request, call.deadline))
-        raise _draining_error()
+        return encode(await self._confirm_and_respond(request, call.deadline))
 
     async def _serve_untrusted(
         self, authorize: Callable[[Q], None], redact: Callable[[R], R], call: IncomingCall
     ) -> bytes:
         request = self._decode_request(call.body)
-        with self._serving.open():
-            # The barrier comes first, so that the request is authorized under the latest policy.
-            with on_behalf_of(None):
-                await self._kernel.log.member_barrier(call.deadline)
+        # The barrier comes first, so that the request is authorized under the latest policy.
+        with on_behalf_of(None):
+            await self._kernel.log.member_barrier(call.deadline)
+        authorize(request)
+        with on_behalf_of(actor.get() if self._keeps_actor else None):
+            response = await self._prepare_and_respond(request, call.deadline)
+        if not self._wait:
+            return encode(redact(response))
+        with on_behalf_of(await self._kernel.gateway.authenticate(call)):
             authorize(request)
-            with on_behalf_of(actor.get() if self._keeps_actor else None):
-                response = await self._prepare_and_respond(request, call.deadline)
-            if not self._wait:
-                return encode(redact(response))
-            with on_behalf_of(await self._kernel.gateway.authenticate(call)):
-                authorize(request)
-                return encode(redact(response))
-        raise _draining_error()
-
-    async def _interrupt(self, deadline: float) -> None:
-        """Abort waiting queries so that their callers fail over and don't delay the shutdown."""
-        self._serving.cancel()
+            return encode(redact(response))
 
     async def _confirm_and_respond(self, request: Q, deadline: float) -> R:
         await self._kernel.log.member_barrier(deadline)
@@ -161,9 +151,3 @@ class MemberQuery(Generic[Q, R]):
         if self._prepare is not None:
             await self._prepare(request, deadline)
         return await self._respond(request)
-
-
-def _draining_error() -> UnavailableError:
-    return UnavailableError(
-        "this member is shutting down; retry on another member", reason="draining"
-    )

@@ -99,7 +99,7 @@ class MemberRole(RaftRole):
         log_event(
             self._telemetry.emit, "error", "node.storage_failed", reason=self._readiness.reason()
         )
-        self._readiness.failed.set()
+        self._readiness.fail(self._readiness.reason())
 
     async def _open(self, open_log: Callable[[], Awaitable[OpenLog]]) -> Replayed:
         log = await retry_while_full(self._clock, open_log, self._readiness.report_disk)

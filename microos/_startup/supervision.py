@@ -1,0 +1,78 @@
+"""Reacts to the end of a node that runs inside a web server, where no code of ours waits for it.
+
+    `microos leave`               stop the server, because a new worker would join again
+    the node fails or crashes     replace the node, or else the worker
+
+`microos-node` and `microos run` wait for the same events in their main loop (`_cli/daemon.py`).
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Any
+
+import trio
+
+from microos._base import app_server
+from microos._cluster.kernel import Kernel
+from microos._execution.portal.proxy import handle_of
+from microos._node.internals import features_of
+from microos._telemetry.log_record import record
+from microos.log._output import log_node_event
+
+LIFETIME_MIN = 5.0
+"""Seconds after opening before a node is replaced, so that a lasting fault causes no tight loop."""
+
+DRAIN_PATIENCE = 0.5
+"""Seconds for which a site's only worker may be stopping before the next one is started."""
+
+
+async def keep_the_site_up() -> None:
+    """Have a new worker serve while this one finishes its tasks. Run this during the shutdown."""
+    await trio.sleep(DRAIN_PATIENCE)  # det: never simulated
+    with app_server.replacement_running():
+        await trio.sleep_forever()
+
+
+def supervise(node: Any, replace: Callable[[], object]) -> None:
+    """Watch an open node until it stops. This function is thread-safe.
+
+    Args:
+        replace: Called in a new thread if the node has become unusable.
+    """
+    kernel = features_of(handle_of(node)).kernel
+    watch = partial(_watch, kernel, replace)
+    kernel.tasks.portal.marshal(kernel.tasks.spawn)(watch)
+
+
+async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
+    replaceable_at = time.monotonic() + LIFETIME_MIN  # det: never simulated
+
+    def replace_because(reason: str) -> None:
+        log_node_event(record("error", "node.failed", {"reason": reason}))
+        delay = replaceable_at - time.monotonic()  # det: never simulated
+        timer = threading.Timer(delay, replace)
+        timer.daemon = True
+        timer.start()
+
+    async def wait_left() -> None:
+        await kernel.shutdown.leave_confirmed.wait()
+        if not app_server.stop_server():
+            replace_because("the node has left the cluster, but no server can be told to stop")
+        nursery.cancel_scope.cancel()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait_left)
+            await kernel.readiness.failed.wait()
+            replace_because(kernel.readiness.failure)
+            nursery.cancel_scope.cancel()
+    finally:
+        # Only an exception in another of the node's tasks ends this one without a shutdown.
+        has_stopped = kernel.members.shutdown_started_at < inf
+        if not (has_stopped or nursery.cancel_scope.cancel_called):
+            replace_because("one of the node's tasks has raised an exception")

@@ -1,0 +1,96 @@
+"""The HTTP responses of the health probes, which `create_app` and the web frameworks share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from http import HTTPStatus
+from typing import Any
+
+from microos import blocking
+from microos._execution.portal.front_ends import front_ends_of
+from microos._execution.portal.proxy import handle_of
+from microos._node.internals import features_of
+from microos.errors import MicroosError
+from microos.http._clients import hide_error
+from microos.http._responses import RawResponse, encode
+
+PROBES = ("live", "ready", "serving")
+
+PATHS = {f"/microos/health/{probe}": probe for probe in PROBES}
+"""Where an application serves each probe."""
+
+
+def run_probe(probe: str, get_node: Callable[[], Any], *, has_details: bool = False) -> RawResponse:
+    """Return a probe's response. This blocks, so call it in a thread.
+
+    Args:
+        get_node: Returns the node, which may be a lazy one.
+        has_details: Whether to name the node and its checks, which a public site shouldn't.
+    """
+    try:
+        found = get_node()
+        node = handle_of(found._opened() if hasattr(found, "_opened") else found)
+        problem = _problem(probe, node)
+    except (MicroosError, RuntimeError) as error:
+        return probe_response(hide_error(error))
+    details: dict[str, object] = {}
+    if has_details:
+        details["node"] = node.name
+    if has_details and probe != "live":
+        # A check's note may be the text of an exception, so it requires authentication.
+        details["checks"] = [
+            {"service": check.service, "name": check.name, "state": check.state}
+            for check in features_of(node).health_reports.readiness().checks
+        ]
+    return probe_response(problem, **details)
+
+
+def probe_response(problem: str, **details: object) -> RawResponse:
+    content = {"status": "fail" if problem else "pass", "reason": problem, **details}
+    headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
+    return RawResponse(503 if problem else 200, headers, encode(content))
+
+
+def _problem(probe: str, node: Any) -> str:
+    features = features_of(node)
+    threads = front_ends_of(node).threads
+    # Unlike `run`, this raises an error if the node's event loop is blocked.
+    if threads.run_now(features.kernel.readiness.failed.is_set):
+        return "the node has failed; its log says why"
+    if probe == "live":
+        return ""
+    problem: str = threads.run(getattr(features.probes, probe)())
+    return problem
+
+
+class WsgiProbeMiddleware:
+    """Serves the health probes of a WSGI application under `/microos/health/`.
+
+    The probes are `live`, `ready` and `serving`. The Flask extension and the Django integration
+    already include them.
+
+    Args:
+        app: The WSGI application to wrap.
+        node: The `microos.blocking` node, which may be lazy. Defaults to the process's only node.
+
+    Example:
+        >>> from wsgiref.simple_server import demo_app
+        >>> application = microos.http.WsgiProbeMiddleware(demo_app)
+    """
+
+    def __init__(self, app: Callable[..., Iterable[bytes]], node: Any = None) -> None:
+        self._app = app
+        self._node = node
+
+    def __call__(
+        self, environment: dict[str, Any], start_response: Callable[..., object]
+    ) -> Iterable[bytes]:
+        """Respond to a probe, or pass the request on to the application."""
+        probe = PATHS.get(environment.get("PATH_INFO", ""))
+        if probe is None:
+            return self._app(environment, start_response)
+        found = run_probe(probe, lambda: self._node or blocking.current_node())
+        status = HTTPStatus(found.status)
+        headers = [*found.headers.items(), ("Content-Length", str(len(found.body)))]
+        start_response(f"{status.value} {status.phrase}", headers)
+        return [] if environment["REQUEST_METHOD"] == "HEAD" else [found.body]

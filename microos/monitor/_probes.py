@@ -1,0 +1,122 @@
+"""The health probes for rollouts and load balancers, which describe a whole machine.
+
+    ready     May the rollout go on?    Every worker has started and holds its data.
+    serving   Can requests succeed?     A worker has started, and the quorum is within reach.
+
+A probe's request reaches an arbitrary worker, which therefore asks the others that share its data
+directory. Workers that are stopping don't count, because the rest carry on without them. The
+reasons contain no addresses or exception text, because anyone may request a probe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import msgspec
+
+from microos._base.codec import encode
+from microos._cluster.calls.broadcast import call_all
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.kernel import Kernel
+from microos.monitor._reports import HealthReports
+
+STATUS = "microos.worker_status"
+"""The internal endpoint that returns a worker's `WorkerStatus` to its siblings."""
+
+TIMEOUT = 0.4
+"""Seconds to wait for the list of siblings, and again for their responses.
+
+Together they stay below one second, which is how long Kubernetes waits for a probe by default.
+"""
+
+STOPPING = "the node is stopping"
+
+
+class WorkerStatus(msgspec.Struct, frozen=True):
+    """One process's part of the probes. An empty string means that there is no such problem."""
+
+    unready: str
+    """Why the process isn't ready yet, or no longer."""
+    outage: str = ""
+    """Why its requests fail, although it has started."""
+    has_started: bool = False
+    is_stopping: bool = False
+    runs_member: bool = False
+    """Whether it runs the member of its data directory."""
+
+
+class HealthProbes:
+    """Evaluates the probes. Each returns why it fails, or an empty string if it passes."""
+
+    def __init__(self, kernel: Kernel, reports: HealthReports) -> None:
+        self._kernel = kernel
+        self._reports = reports
+        self.unready_workers: Callable[[], int] = lambda: 0
+        """Returns how many workers aren't ready, according to the supervisor of `microos run`."""
+        if not kernel.settings.client:
+            kernel.calls.serve(STATUS, self._serve, while_draining=True)
+
+    async def ready(self) -> str:
+        workers = await self._workers()
+        staying = [each for each in workers if not each.is_stopping]
+        if not staying:
+            return STOPPING
+        for each in staying:
+            if each.unready:
+                return each.unready
+        if self.unready_workers():
+            return "a worker is starting"
+        if not any(each.runs_member for each in workers):
+            return "no worker has taken the data directory over; the log says why"
+        return ""
+
+    async def serving(self) -> str:
+        staying = [each for each in await self._workers() if not each.is_stopping]
+        if not staying:
+            return STOPPING
+        started = [each for each in staying if each.has_started]
+        if not started:
+            return staying[0].unready
+        return next((each.outage for each in started if each.outage), "")
+
+    async def _workers(self) -> list[WorkerStatus]:
+        """Return the status of this process, followed by those of its siblings."""
+        siblings = await self._siblings()
+        if siblings is None:
+            return [self._own_status(), WorkerStatus("the data directory can't be read")]
+        responses, _ = await call_all(
+            self._kernel, STATUS, b"", WorkerStatus, TIMEOUT, nodes=siblings
+        )
+        silent = WorkerStatus("another worker is starting, or isn't responding")
+        missing = len(siblings) - len(responses)
+        return [self._own_status(), *responses.values(), *[silent] * missing]
+
+    async def _siblings(self) -> Sequence[str] | None:
+        clock = self._kernel.runtime.clock
+        with suppress(OSError), clock.timeout_at(clock.now() + TIMEOUT):
+            return await self._kernel.readiness.siblings()
+        return None
+
+    def _own_status(self) -> WorkerStatus:
+        kernel = self._kernel
+        own = kernel.readiness
+        readiness = self._reports.readiness()
+        nodes = [own] if own.member in (own, None) else [own, own.member]
+        fault = next((each.fault() for each in nodes if each.fault()), "")
+        outage = next((each.outage() for each in nodes if each.outage()), "")
+        phase = kernel.members.health.phase
+        runs_hooks = kernel.tasks.holds_application
+        starting = "the application is starting" if runs_hooks else ""
+        if not nodes[-1].is_ready:
+            starting = "the data directory's member is starting"
+        return WorkerStatus(
+            unready=fault or readiness.summary or starting,
+            outage=fault or outage or readiness.failing,
+            has_started=phase != "starting" and not runs_hooks,
+            is_stopping=phase == "draining",
+            runs_member=own.member is not None,
+        )
+
+    async def _serve(self, call: IncomingCall) -> bytes:
+        return encode(self._own_status())
