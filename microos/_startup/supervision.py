@@ -71,8 +71,8 @@ async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
             await kernel.readiness.failed.wait()
             replace_because(kernel.readiness.failure)
             nursery.cancel_scope.cancel()
-    finally:
-        # Only an exception in another of the node's tasks ends this one without a shutdown.
-        has_stopped = kernel.members.shutdown_started_at < inf
-        if not (has_stopped or nursery.cancel_scope.cancel_called):
+    except* trio.Cancelled:
+        # Without a shutdown, only an exception in another of the node's tasks cancels this one.
+        if kernel.members.shutdown_started_at == inf:
             replace_because("one of the node's tasks has raised an exception")
+        raise

@@ -1,0 +1,281 @@
+"""Every kind of host reacts to what happens to its node, and its probes describe the machine."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from microos._admin.client import ControlClient
+from tests.proc.processes import TIMEOUT, eventually
+from tests.proc.test_workers import Machine, is_running
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+# Files in the working directory inject the faults, because a request can't choose its worker.
+SHOP = """
+import os, pathlib, time
+import microos, microos.blocking
+from microos._base import platform
+from microos._node.internals import features_of
+
+stock = microos.Service("stock")
+sync_file = platform.sync_file
+
+
+def take_file(name):
+    try:
+        os.remove(name)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def sync_or_fail(*arguments, **options):
+    if take_file("fail-once") or os.path.exists("fail-always"):
+        raise OSError(5, "Input/output error")
+    sync_file(*arguments, **options)
+
+
+platform.sync_file = sync_or_fail
+
+
+async def crash():
+    raise ZeroDivisionError
+
+
+@stock.lifespan
+def announce():
+    pathlib.Path(f"{os.getpid()}.worker").touch()
+    if take_file("slow-start"):
+        while not os.path.exists("go"):
+            time.sleep(0.05)
+    yield
+
+
+@stock.task(executor="thread")
+def export() -> None:
+    pathlib.Path("exporting").write_text(str(os.getpid()))
+    while not os.path.exists("go"):
+        time.sleep(0.05)
+
+
+@stock.rpc
+def visit() -> int:
+    node = microos.blocking.current_node()
+    if take_file("crash"):
+        tasks = features_of(node).kernel.tasks
+        tasks.portal.marshal(tasks.spawn)(crash)
+    if take_file("export"):
+        node.tasks.enqueue(export)
+    return node.kv.bucket("visits", int, durable=True).incr("total", timeout=5)
+"""
+
+FASTAPI = """
+from fastapi import FastAPI
+from starlette.middleware.trustedhost import TrustedHostMiddleware
+from microos.integrations.fastapi import install
+
+app = FastAPI()
+install(app, stock)
+app.post("/visits")(visit)
+app.add_middleware(TrustedHostMiddleware, allowed_hosts=["shop"])
+"""
+
+FLASK = """
+from flask import Flask
+from microos.integrations.flask import Microos
+
+app = Flask(__name__)
+Microos(app, stock)
+app.post("/visits")(lambda: str(visit()))
+"""
+
+DJANGO = """
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse
+from django.urls import path
+
+node = microos.blocking.lazy(stock)
+settings.configure(
+    ALLOWED_HOSTS=["shop"],
+    ROOT_URLCONF=__name__,
+    MIDDLEWARE=[
+        "microos.integrations.django.ProbeMiddleware",
+        "django.middleware.common.CommonMiddleware",
+    ],
+)
+urlpatterns = [path("visits", lambda request: HttpResponse(visit()))]
+app = get_wsgi_application()
+"""
+
+GUNICORN = "gunicorn shop:app --config python:microos.integrations.gunicorn --bind 127.0.0.1:{}"
+
+HOSTS = {
+    "FastAPI": (FASTAPI, "uvicorn shop:app --timeout-worker-healthcheck 60 --port {}"),
+    "Flask": (FLASK, GUNICORN),
+    "Django": (DJANGO, GUNICORN),
+    "microos run": ("", "microos run shop:stock --http 127.0.0.1:{}"),
+}
+
+
+class Site(Machine):
+    """One machine with an application that keeps its data in `data`."""
+
+    def open(self, host: str, options: str, **settings: object) -> subprocess.Popen[str]:
+        code, command = HOSTS[host]
+        self._prefix = "/microos" if code else ""
+        (self.path / "shop.py").write_text(SHOP + code)
+        command = f"exec {command.format(self.port)} {options} >&2"
+        return self.start(command, data_dir="data", **settings)
+
+    def touch(self, name: str) -> None:
+        (self.path / name).touch()
+
+    def pids(self) -> set[int]:
+        return set(filter(is_running, (int(path.stem) for path in self.path.glob("*.worker"))))
+
+    def probe(self, name: str) -> tuple[int, str]:
+        response = self._send("GET", f"{self._prefix}/health/{name}", {})
+        return (0, "") if response is None else (response.status_code, response.json()["reason"])
+
+    def visit(self) -> int | None:
+        response = self._send("POST", "/visits", {"Host": "shop"})
+        return int(response.text) if response and response.is_success else None
+
+    def wait_ready(self, workers: int) -> None:
+        def is_ready() -> bool:
+            return len(self.pids()) == workers and self.probe("ready") == (200, "")
+
+        eventually(is_ready, f"{workers} workers are ready", timeout=3 * TIMEOUT)
+
+    def call(self, operation: str) -> Any:
+        with ControlClient(str(self.path / "data"), cluster="local", timeout=TIMEOUT) as client:
+            return client.call(operation)
+
+    def _send(self, method: str, path: str, headers: dict[str, str]) -> httpx.Response | None:
+        url = f"http://127.0.0.1:{self.port}{path}"
+        try:
+            return httpx.request(method, url, headers=headers, timeout=TIMEOUT, verify=False)
+        except httpx.TransportError:
+            return None
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    site = Site(tmp_path)
+    yield site
+    site.close()
+
+
+@pytest.mark.parametrize("host", ["FastAPI", "Flask", "Django"])
+def test_a_site_recovers_from_disk_errors_and_from_the_end_of_its_node(
+    site: Site, host: str
+) -> None:
+    site.open(host, "--workers 2")
+    site.wait_ready(2)
+    workers = site.pids()
+
+    site.touch("fail-once")
+    assert [site.visit() for _ in range(4)] == [1, 2, 3, 4]
+    assert not (site.path / "fail-once").exists()
+
+    site.touch("fail-always")
+    assert site.visit() is None
+    for probe in ("ready", "serving") * 4:  # Whichever worker responds, it knows.
+        eventually(lambda: site.probe(probe) == (503, "the node's disk is failing"), probe)  # noqa: B023
+    assert site.probe("live") == (200, "")
+    assert "disk_failed" in json.dumps(site.call("doctor"))
+    (site.path / "fail-always").unlink()
+    site.wait_ready(2)
+    assert site.pids() == workers
+
+    site.touch("crash")
+    site.visit()
+    eventually(lambda: "node.failed" in site.log, "the crash is reported")
+    eventually(lambda: site.probe("ready")[0] == 503, "the machine isn't ready")
+    site.wait_ready(2)
+    assert eventually(site.visit, "the site works again") > 4
+
+
+def test_a_server_without_workers_exits_with_an_error_once_its_log_is_gone(site: Site) -> None:
+    server = site.open("FastAPI", "")
+    site.wait_ready(1)
+
+    shutil.rmtree(site.path / "data")
+    site.visit()
+
+    assert server.wait(2 * TIMEOUT) == 1
+    assert "was deleted" in site.log
+
+
+@pytest.mark.parametrize(("host", "is_taken_over"), [("FastAPI", False), ("Flask", True)])
+def test_leave_stops_the_whole_server(site: Site, host: str, is_taken_over: bool) -> None:
+    daemon = site.start("exec microos-node --bind 127.0.0.1:0 --data-dir other >&2")
+
+    def status_of_daemon() -> Any:
+        with ControlClient(str(site.path / "other"), cluster="local", timeout=TIMEOUT) as client:
+            return client.call("status")
+
+    seed = eventually(status_of_daemon, "the daemon runs")["address"]
+    server = site.open(host, "--workers 2", seeds=seed, bootstrap="join")
+    site.wait_ready(2)
+    if is_taken_over:
+        holder = site.holder()
+        os.kill(holder, signal.SIGTERM)
+        eventually(lambda: not is_running(holder), "the first worker exits")
+        site.wait_ready(2)
+
+    leave = "microos leave --yes --node ./data >&2"
+    eventually(lambda: site.start(leave).wait(TIMEOUT) == 0, "it may leave", timeout=2 * TIMEOUT)
+
+    assert server.wait(2 * TIMEOUT) == 0
+    status = status_of_daemon()
+    assert (status["voters"], status["learners"]) == ([status["name"]], [])
+    assert daemon.poll() is None
+
+
+@pytest.mark.parametrize("cause", ["reload", "recycling"])
+def test_the_only_worker_is_replaced_while_it_finishes_a_task(site: Site, cause: str) -> None:
+    options = "--timeout 300 --graceful-timeout 300"
+    server = site.open("Flask", options, shutdown__grace_period=300)
+    site.wait_ready(1)
+    (old,) = site.pids()
+    site.touch("export")
+    assert site.visit() == 1
+    eventually((site.path / "exporting").exists, "the task runs")
+
+    os.kill(*((server.pid, signal.SIGHUP) if cause == "reload" else (old, signal.SIGTERM)))
+
+    eventually(lambda: len(site.pids()) == 2, "a new worker starts")
+    visits = [eventually(site.visit, "the site works") for _ in range(3)]
+    assert visits == sorted(set(visits))
+    assert site.probe("serving") == (200, "")
+    assert is_running(old)
+    site.touch("go")
+    eventually(lambda: not is_running(old), "the old worker exits")
+    site.wait_ready(1)
+
+
+def test_the_probes_of_microos_run_describe_all_workers(site: Site) -> None:
+    site.touch("slow-start")
+    site.open("microos run", "--workers 2")
+
+    eventually(lambda: site.probe("serving") == (200, ""), "one worker serves")
+    assert site.probe("ready")[0] == 503
+    site.touch("go")
+    site.wait_ready(2)
+
+    for pid in site.pids():
+        os.kill(pid, signal.SIGKILL)
+        eventually(lambda: site.probe("ready")[0] == 503, "the others report it")
+        site.wait_ready(2)
