@@ -209,9 +209,9 @@ def test_three_machines_run_unattended(lan: Lan) -> None:
     ):
         with customers.recovering_from("a partition"):
             eventually(lambda: not third.passes("serving"), "its probe fails")
+        alerts = count_alerts(lan)
         with lan.bridge.dropping(among_machines):
-            eventually(lambda: not any(m.passes("serving") for m in machines), "all probes fail")
-            eventually(lambda: "serving has no server" in read_log(lan, "haproxy"), "it notices")
+            eventually(lambda: count_alerts(lan) > alerts, "every machine's probe fails")
             assert fetch(balancer, "http://127.0.0.1/docs"), "the load balancer must fail open"
     with customers.recovering_from("the end of a quorum outage"):
         pass
@@ -252,3 +252,7 @@ def test_three_machines_run_unattended(lan: Lan) -> None:
 
 def read_log(lan: Lan, name: str) -> str:
     return (lan.logs / f"{name}.log").read_text()
+
+
+def count_alerts(lan: Lan) -> int:
+    return read_log(lan, "haproxy").count("backend 'serving' has no server available")
