@@ -451,10 +451,9 @@ def test_microos_alone_shows_the_cluster_or_how_to_start_one(nodes: Processes) -
     shown = terminal.microos(MICROOS_NODE=single_node.address, MICROOS_CLUSTER=CLUSTER)
     nothing = terminal.microos(MICROOS_NODE=unused, MICROOS_CLUSTER=CLUSTER)
 
-    first, problem, advice, *_ = shown.stdout.splitlines()
+    first, health, *_ = shown.stdout.splitlines()
     assert (shown.returncode, first.startswith(f"cluster {CLUSTER}: ")) == (0, True)
-    assert problem.startswith(("critical: ", "warning: ", "no problems found"))
-    assert advice.startswith("  start nodes")
+    assert health == "no problems found"  # A single voter isn't one.
     assert (nothing.returncode, nothing.stderr) == (3, "")
     assert nothing.stdout.startswith(f"cannot connect to a node at {unused}")
     assert "microos-node " in nothing.stdout
