@@ -26,6 +26,7 @@ import trio
 
 from microos._base import limits, platform
 from microos._base.forks import close_in_children
+from microos._base.test_runs import join_test_run
 from microos._base.types import BootId
 from microos._cluster.admission.credentials import FILE
 from microos._endpoints.remote import DECLARATION
@@ -173,6 +174,8 @@ class _TaskProcess:
         self._cleanup = ExitStack()
 
     def run(self) -> None:
+        if self._setup.test_run is not None:
+            join_test_run(self._setup.test_run)
         application = self._setup.application
         for service in application.services:
             lazy_substitutes[service.name] = self._node_for_lazy
@@ -201,7 +204,7 @@ class _TaskProcess:
             trio.run(write_small, disk, FILE, setup.credential)
         return opener(
             services,
-            (),
+            setup.settings.seeds,
             setup.settings,
             middleware,
             None,

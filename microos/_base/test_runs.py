@@ -6,13 +6,25 @@ import os
 import sys
 import time
 from types import FrameType
+from typing import NamedTuple
 
-INHERITED_ENVIRONMENT = {
-    name: value for name, value in os.environ.items() if name.startswith("MICROOS_")
-}
-"""The variables that were set when microos was imported. pytest imports it before any conftest."""
 
-IMPORTED_AT = time.time()
+class RunOrigin(NamedTuple):
+    """How a process started, as of importing microos. pytest does that before any conftest."""
+
+    pid: int
+    time: float
+    environment: dict[str, str]
+
+
+_OWN_ORIGIN = RunOrigin(
+    os.getpid(),
+    time.time(),
+    {name: value for name, value in os.environ.items() if name.startswith("MICROOS_")},
+)
+
+_joined: list[RunOrigin] = []
+"""Holds the parent's test run, in a task's child process."""
 
 RUNNERS = (
     "_pytest.config",
@@ -24,17 +36,24 @@ RUNNERS = (
 """The modules that collect or run tests."""
 
 
-def is_running_tests() -> bool:
-    """Return whether any thread of this process is inside a test runner.
+def join_test_run(run: RunOrigin) -> None:
+    """Treat this process as part of its parent's test run."""
+    _joined.append(run)
+
+
+def current_test_run() -> RunOrigin | None:
+    """Return the origin of the test run, or None unless some thread is inside a test runner.
 
     An imported runner is no evidence, because production code may import one, and would then lose
     its data directory. Neither is a variable such as PYTEST_CURRENT_TEST, which the servers that a
     test starts inherit.
     """
+    if _joined:
+        return _joined[0]
     for innermost in sys._current_frames().values():
         frame: FrameType | None = innermost
         while frame is not None:
             if frame.f_globals.get("__name__") in RUNNERS:
-                return True
+                return _OWN_ORIGIN
             frame = frame.f_back
-    return False
+    return None

@@ -25,7 +25,7 @@ from pathlib import Path
 from microos._base.forks import close_in_children
 from microos._base.hashing import label_hash
 from microos._base.platform import SOCKET_PATH_MAX, peer_process_id
-from microos._base.test_runs import is_running_tests
+from microos._base.test_runs import current_test_run
 from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE
 from microos._security.user_credential import is_private, make_private
 
@@ -61,7 +61,7 @@ class LocalSocket:
         with suppress(OSError):
             note = private_directory(entry) / f"project-{entry}"
             note.unlink(missing_ok=True)  # A killed node of another project may have left it.
-            if not is_running_tests():  # A command must not mistake this node for the application.
+            if not current_test_run():  # A command must not mistake this node for the application.
                 self._files.append(note)
                 note.write_bytes(bytes(_project_of(Path.cwd())))
 

@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from microos._admin.client import ControlClient
-from microos._base.test_runs import is_running_tests
+from microos._base.test_runs import current_test_run
 from microos._base.types import DEFAULT_NODE, parse_address
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.front_ends import AdapterFactory
@@ -23,7 +23,7 @@ from microos._net.local import listener_pid, nearby_sockets
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._startup.destination import is_directory
-from microos._startup.isolation import is_part_of_test
+from microos._startup.isolation import is_part_of
 from microos.errors import MicroosError, NoMemberError, SettingsError
 from microos.settings import Settings
 
@@ -77,7 +77,7 @@ def _find_seeds(nodes: Sequence[str], cluster: str) -> tuple[list[str], Path | N
         return addresses, None
     if nodes:
         raise NoMemberError(f"the client could not find its cluster: {failure}") from failure
-    if is_running_tests():
+    if current_test_run():
         raise NoMemberError(
             "the client could not find a cluster: a test joins only the nodes that it has started "
             "or named itself, not those in an inherited MICROOS_* variable or microos.toml; start "
@@ -89,8 +89,8 @@ def _find_seeds(nodes: Sequence[str], cluster: str) -> tuple[list[str], Path | N
 
 def _nearby_nodes(cluster: str) -> list[str]:
     paths = nearby_sockets(cluster)
-    if is_running_tests():
-        paths = [path for path in paths if is_part_of_test(listener_pid(path) or 0)]
+    if run := current_test_run():
+        paths = [path for path in paths if is_part_of(run, listener_pid(path) or 0)]
     return [str(path) for path in paths]
 
 

@@ -10,7 +10,6 @@ The environment is left as it is, and so are the servers that a test starts as s
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +17,7 @@ from typing import Any
 
 from microos._base import platform
 from microos._base.fields import FieldValidationError, convert_field, setting_types
-from microos._base.test_runs import IMPORTED_AT, INHERITED_ENVIRONMENT, is_running_tests
+from microos._base.test_runs import RunOrigin, current_test_run
 from microos.settings import Settings
 from microos.settings._sources import DEFAULT_FILE, read_environment, read_file
 
@@ -37,14 +36,15 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
     Args:
         keep: The settings that were passed as arguments.
     """
-    if not is_running_tests():
+    run = current_test_run()
+    if run is None:
         return settings
-    ignored = {name for name in _inherited(settings) if name not in keep}
+    ignored = {name for name in _inherited(settings, run) if name not in keep}
     if settings.data_dir is not None:
         # Whoever is using a directory says more than where its path came from, which may be the
         # application's source code.
         users = _users_of(settings.data_dir)
-        if users and all(map(is_part_of_test, users)):
+        if users and all(is_part_of(run, pid) for pid in users):
             ignored.discard("data_dir")
         elif users:
             ignored.add("data_dir")
@@ -57,9 +57,9 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
     return settings.replace(**changes)
 
 
-def is_part_of_test(pid: int) -> bool:
-    """Return whether a process is this one, or one of its descendants."""
-    while pid != os.getpid():
+def is_part_of(run: RunOrigin, pid: int) -> bool:
+    """Return whether a process is the test runner, or one of its descendants."""
+    while pid != run.pid:
         process = platform.process_info(pid) if pid > 1 else None
         if process is None:
             return False
@@ -67,15 +67,15 @@ def is_part_of_test(pid: int) -> bool:
     return True
 
 
-def _inherited(settings: Settings) -> list[str]:
+def _inherited(settings: Settings, run: RunOrigin) -> list[str]:
     """Return the settings that have the value with which this process was started.
 
     Values are compared, because the application may have loaded its settings on import, before any
     test was running.
     """
     errors: list[str] = []  # `Settings.load` reports them.
-    sources = [read_environment(INHERITED_ENVIRONMENT, _TYPES)]
-    if DEFAULT_FILE.is_file() and DEFAULT_FILE.stat().st_mtime < IMPORTED_AT:
+    sources = [read_environment(run.environment, _TYPES)]
+    if DEFAULT_FILE.is_file() and DEFAULT_FILE.stat().st_mtime < run.time:
         sources.append(read_file(None, errors))
     found = []
     for source in sources:

@@ -9,11 +9,12 @@ Each message is a pickle, preceded by its length. Both ends run the same code as
 from __future__ import annotations
 
 import pickle
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from struct import Struct
 from typing import Literal, NamedTuple
 
+from microos._base.test_runs import RunOrigin, current_test_run
 from microos._base.types import BootId
 from microos.settings import Settings
 from microos.task._commands import AttemptOutcome
@@ -65,6 +66,8 @@ class ChildSetup:
     log_levels: dict[str, int]
     registration: int | None
     """The inherited descriptor that keeps the worker's registration locked, if it has one."""
+    test_run: RunOrigin | None = field(default_factory=current_test_run)
+    """The parent's test run, so that nodes which the task opens stay out of live clusters too."""
 
 
 class ChildReady(NamedTuple):

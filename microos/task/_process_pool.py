@@ -217,7 +217,6 @@ class ProcessPool:
         bind, advertise = port_ranges(kernel.settings)
         return kernel.settings.replace(
             client=True,
-            node="",
             seeds=tuple(dict.fromkeys(seeds))[:SEEDS_MAX] or kernel.settings.seeds,
             bootstrap="join",
             data_dir=None,

@@ -28,8 +28,7 @@ from microos._base.limits import KEY_SIZE
 from microos._execution.portal.proxy import handle_of
 from microos._security.keyring import format_key
 from microos.http import create_app
-from microos.http._application import BODY_MAX
-from microos.http._endpoint import ApiRequest, HttpCaller, OperationEndpoint, StreamReader
+from microos.http._endpoint import BODY_MAX, ApiRequest, HttpCaller, OperationEndpoint, StreamReader
 from microos.http._event_json import BATCH
 from microos.http._events import parse
 from microos.http._responses import RawResponse, error_response

@@ -60,7 +60,7 @@ def test_the_socket_is_in_the_data_directory_and_is_found(directory: Path, runti
 def test_only_the_node_of_the_current_project_is_nearby(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local, "is_running_tests", lambda: False)
+    monkeypatch.setattr(local, "current_test_run", lambda: None)
     projects = [directory / name for name in ("blog", "shop")]
     nodes = []
     for port, project in enumerate(projects, start=40000):

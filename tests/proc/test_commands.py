@@ -366,7 +366,10 @@ def test_every_command_works_on_any_node_and_prints_json(any_node: Run, tmp_path
         words = command.split()
         place = words.index("--") if "--" in words else len(words)
         result = microos(*words[:place], "--json", *words[place:], input=input)
-        if result.returncode != (words[0] == "doctor"):
+        has_problems = words[0] == "doctor" and any(
+            each["level"] != "info" for each in json.loads(result.stdout)
+        )
+        if result.returncode != has_problems:
             failed[line] = result.stderr
         for found in map(json.loads, result.stdout.splitlines()):
             if isinstance(found, dict):

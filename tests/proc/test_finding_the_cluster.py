@@ -50,7 +50,19 @@ import os, unittest, microos.blocking, microos.testing
 
 settings = microos.Settings.load()  # As an application does on import.
 
+jobs = microos.Service("jobs")
+
+@jobs.task(attempts=1)
+def peek() -> str:
+    with microos.blocking.open() as node:
+        node.wait_ready(60)
+        return str(node.config.get("owner"))
+
 class Isolation(unittest.TestCase):
+    def test_child_processes(self):
+        with microos.blocking.open(jobs) as node:
+            assert node.tasks.enqueue(peek).result(timeout=60) == "None"
+
     def test_servers(self):
         in_source = microos.Settings.local(data_dir="data/../data")
         for options in ({}, {"settings": settings}, {"settings": in_source}):

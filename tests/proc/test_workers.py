@@ -421,7 +421,7 @@ def test_a_worker_reports_the_daemon_that_holds_its_directory(machine: Machine) 
 
     settings = microos.Settings.local(data_dir=machine.path / "data")
     with pytest.raises(microos.StorageError, match=f"in use by process {daemon.pid}"):
-        blocking.open(settings=settings).__enter__()
+        blocking.open(microos.Service("stock"), settings=settings).__enter__()
 
 
 def scale(server: subprocess.Popen[str], machine: Machine, before: int, after: int) -> None:

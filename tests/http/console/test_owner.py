@@ -22,7 +22,7 @@ def test_the_printed_url_retries_a_task_and_works_once(tmp_path: Path) -> None:
     chromium = program("chromium")
     expect.set_options(timeout=1000 * TIMEOUT)
     shop = microos.Service("shop")
-    runs = []
+    runs: list[None] = []
 
     @shop.task(attempts=1, executor="thread")
     def ship() -> None:
@@ -39,7 +39,7 @@ def test_the_printed_url_retries_a_task_and_works_once(tmp_path: Path) -> None:
         task = node.tasks.enqueue(ship)
         with pytest.raises(microos.RemoteError):
             task.result(timeout=TIMEOUT)
-        command = [Path(sys.executable).with_name("microos"), "console", "--node", tmp_path]
+        command = [str(Path(sys.executable).with_name("microos")), "console", f"--node={tmp_path}"]
         url = subprocess.check_output(command, text=True, timeout=TIMEOUT).strip()
 
         with opened(browser, url) as page:
