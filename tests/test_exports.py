@@ -299,6 +299,7 @@ def test_import_microos_loads_few_modules() -> None:
         "microos._base.exports",
         "microos._base.fields",
         "microos._base.limits",
+        "microos._base.test_runs",
         "microos.settings",
         "microos._base.types",
     }

@@ -200,7 +200,7 @@ PRIVATE_ACCESSES = {
     "microos.discovery._discovery": {"_close", "_current", "_next", "_start"},
     # A lazy node forwards every name without an underscore to the node, so its own attributes
     # need one.
-    "microos.http._application": {"_opened"},
+    "microos.http._guard": {"_opened"},
     "microos.integrations._frameworks": {"_opened"},
     "microos.integrations.flask": {"_node"},
 }

@@ -36,7 +36,7 @@ from microos._execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._security.console_logins import SESSION_PREFIX
-from microos._telemetry.log_record import record
+from microos._telemetry.log_record import LogRecord, log_event
 from microos.errors import UnauthorizedError
 from microos.http._responses import RawResponse, json_response
 from microos.log._output import log_node_event
@@ -91,15 +91,19 @@ def log_in_owner(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> RawRe
     if problem := _check_source(scope) or _check_origin(scope):
         raise UnauthorizedError(problem)
     _, code = _credentials_of(scope)
-    logins = features_of(handle_of_node(get_node())).kernel.console_logins
-    token = logins.redeem(code.decode("latin-1"))
+    kernel = features_of(handle_of_node(get_node())).kernel
+    token = kernel.console_logins.redeem(code.decode("latin-1"))
     if token is None:
         raise UnauthorizedError(
             "this URL has already been used or has expired; run `microos console` for a new one",
             reason="unauthenticated",
         )
-    log_node_event(record("info", "auth.console_opened", {}))
+    log_event(_log, "info", "auth.console_opened")
     return json_response({"token": token})
+
+
+def _log(source: str, record: LogRecord) -> None:
+    log_node_event(record)  # The node's own observer may only be called in its thread.
 
 
 def handle_of_node(proxy: Any) -> Node:

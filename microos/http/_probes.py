@@ -8,10 +8,10 @@ from typing import Any
 
 from microos import blocking
 from microos._execution.portal.front_ends import front_ends_of
-from microos._execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos.errors import MicroosError
 from microos.http._clients import hide_error
+from microos.http._guard import handle_of_node
 from microos.http._responses import RawResponse, encode
 
 PROBES = ("live", "ready", "serving")
@@ -28,8 +28,7 @@ def run_probe(probe: str, get_node: Callable[[], Any], *, has_details: bool = Fa
         has_details: Whether to name the node and its checks, which a public site shouldn't.
     """
     try:
-        found = get_node()
-        node = handle_of(found._opened() if hasattr(found, "_opened") else found)
+        node = handle_of_node(get_node())
         problem = _problem(probe, node)
     except (MicroosError, RuntimeError) as error:
         return probe_response(hide_error(error))
