@@ -232,7 +232,7 @@ class Kernel:
             name=self.name,
             address=str(local.address),
         )
-        members.adverts.begin()
+        members.adverts.begin(has_saved_keys=local.has_saved_keys)
         if self.settings.raft.observer:
             members.adverts.set_has_log(False)
         members.health.begin()

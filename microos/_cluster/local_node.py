@@ -29,12 +29,16 @@ from microos._cluster.runtime import Runtime
 from microos._net.network import StreamListener, UdpSocket
 from microos._security.keyring import Keyring, parse_keys
 from microos._security.user_credential import UserCredential
+from microos._storage.files import wrap_os_errors
 from microos._telemetry.log_record import log_event
 from microos.gossip.members import MemberFile
 from microos.settings import Settings
 
 HOST_LABEL_LENGTH = 63
 """The maximum length of a DNS label (RFC 1035), and thus of a Kubernetes pod's host name."""
+
+SAVED_KEYS = "keys-"
+"""The prefix of the files in which stopping workers leave their keys (`kv/_saved_keys.py`)."""
 
 
 class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +57,8 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     recovered_log: OpenLog | None
     remembered: MemberFile | None
     """The member list saved by this node's previous run."""
+    has_saved_keys: bool = False
+    """Whether the data directory holds in-memory keys from the previous run."""
     shared_keyring: Keyring | None
     """The keys from the shared secret, if there is one."""
     credentials: MemberCredentials | None
@@ -120,6 +126,8 @@ async def open_local_node(
     files = await NodeFiles.load(runtime, settings.cluster)
     log = await files.recover()
     remembered = await files.remembered()
+    with wrap_os_errors("the data directory"):
+        names = () if log is None else await runtime.disk.names()
     needs_port = bool(service) or not settings.client
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
     node_id = files.identity.node_id
@@ -163,6 +171,7 @@ async def open_local_node(
         files=files,
         recovered_log=log,
         remembered=remembered,
+        has_saved_keys=any(name.startswith(SAVED_KEYS) for name in names),
         shared_keyring=None if secret is None else Keyring(parse_keys(secret), settings.cluster),
         credentials=credentials,
         user_credential=None if is_secured else _load_user_credential(runtime),

@@ -32,6 +32,7 @@ from microos.kv._gateway import StoreGateway
 from microos.kv._kv import Kv
 from microos.kv._losses import DataLossReporter
 from microos.kv._near_cache import NearCache
+from microos.kv._saved_keys import SavedKeys
 from microos.log._levels import LevelOverrides
 from microos.log._logs import Logs
 from microos.metrics._history import History
@@ -169,6 +170,8 @@ def build_features(
         engines = BucketEngines(kernel, ring_store)
     durable_store = DurableStore(kernel, engines.require_embedded if engines else do_nothing)
     losses = DataLossReporter(kernel, ring_store)
+    if not settings.client:
+        SavedKeys(kernel, ring_store, losses.report_now)
     near_cache = NearCache(kernel, ring_store.watches)
     buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)
     kv = Kv(kernel, buckets, losses.machine)

@@ -127,7 +127,7 @@ class StoreDriver(StoreCoordinator):
         if participates:
             kernel.tasks.on_start(self._run)
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
-            kernel.shutdown.add_handover("kv", self._handover_backlog)
+            self.hand_over_on_stop()
         kernel.machines.on_history_replaced(self._reset)
         kernel.telemetry.add_queues(self._queues)
         kernel.telemetry.add_queues(self.updates.queues)
@@ -196,6 +196,10 @@ class StoreDriver(StoreCoordinator):
         if not self._participates:
             return self._kernel.ring.current()[0].number > 0
         return self._core is not None and self._core.ring.number > 0 and not self.under_replicated
+
+    def hand_over_on_stop(self) -> None:
+        """Make the node's shutdown wait until other nodes have its keys."""
+        self._kernel.shutdown.add_handover("kv", self._handover_backlog)
 
     def _handover_backlog(self) -> HandoverBacklog | None:
         self.core.anti_entropy.shorten_grace(self._scheduler.now())

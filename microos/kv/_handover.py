@@ -3,6 +3,9 @@
 Both conditions are derived from the ring state. The data itself is transferred by anti-entropy: a
 draining node withdraws from the ring, the new owners pull the data for that node's slots, and the
 Raft leader commits each slot's handover once the new owners are in sync.
+
+If every node is stopping, none can take the slots. Each then keeps serving its replicas until the
+others' application code has finished too, and saves them if it can (`_saved_keys.py`).
 """
 
 from __future__ import annotations
@@ -10,9 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from microos._base import limits
+from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
+from microos._cluster.membership.health import health_of
 from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
 from microos._cluster.shutdown.handover import HandoverBacklog
+from microos.gossip.members import MemberState
 from microos.ring.core import StoreCore
 from microos.ring.planner import PAUSE_REASON
 from microos.ring.quorum import sources_needed
@@ -49,7 +55,13 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
         # all replica owners are alive.
         return "waiting for the other replica owners in the initial ring"
     owned, synced = ring.slots_of(me), core.replica.synced
-    unsynced = (slot for slot in owned if slot not in synced and me in ring.replica_sets[slot][-1])
+    unsynced = (
+        slot
+        for slot in owned
+        if slot not in synced
+        and me in ring.replica_sets[slot][-1]
+        and not _is_spreading(ring, slot)
+    )
     if not all(map(anti_entropy.is_beyond_repair, unsynced)):
         detail = " (kv.memory is too low to store them)" if anti_entropy.is_full else ""
         return (
@@ -64,6 +76,15 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     return ""
 
 
+def _is_spreading(ring: Ring, slot: int) -> bool:
+    """Return whether the slot's only owner is still the process that loaded it from disk.
+
+    That process serves the keys meanwhile, and no rollout is waiting to stop it, so readiness
+    needn't wait until they have been copied.
+    """
+    return [owner.boot for owner in ring.current(slot)] == [ring.restorer]
+
+
 def draining_owners(ring: Ring, views: Iterable[RingMemberView]) -> list[ReplicaOwner]:
     """Return the live processes that have withdrawn from the ring but still own slots."""
     return [
@@ -75,19 +96,54 @@ def draining_owners(ring: Ring, views: Iterable[RingMemberView]) -> list[Replica
     ]
 
 
-def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
-    """Return what a draining node must still hand over, or None if it is safe to stop."""
-    ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
+def recipients_of(kernel: Kernel) -> list[RingMemberView]:
+    """Return the nodes that can take over a stopping node's keys."""
+    views = kernel.members.adverts.views()
+    holdings = kernel.ring.current()[0].holdings
+    for view in views:
+        if view.stage == "frozen" and ReplicaOwner(view.node_id, view.boot) in holdings:
+            # It is too late for a node that has just started, because that owner's keys are only
+            # on disk by now. They are of no use unless the other owners save theirs too.
+            return []
     # Include nodes that have just joined, even if gossip hasn't delivered their metadata yet.
     staying = {member.node_id: advert_of(member) for member in kernel.members.staying()}
-    recipients = [
+    return [
         view
         for view in views
         if view.node_id in staying and (view.participate or staying[view.node_id] is NO_ADVERT)
     ]
+
+
+def _still_working(kernel: Kernel) -> list[NodeId]:
+    """Return the other stopping members whose application code hasn't finished yet."""
+    return [
+        member.node_id
+        for member in kernel.members.all()
+        if member.state <= MemberState.SUSPECT
+        and member.node_id != kernel.node_id
+        and not member.is_client
+        and health_of(member).phase == "draining"
+        and advert_of(member).stage in ("", "working")
+    ]
+
+
+def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
+    """Return what a draining node must still hand over, or None if it is safe to stop."""
+    ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
+    recipients = recipients_of(kernel)
     keys = store.count_values() - store.count_values(INTERNAL_PREFIX)
     slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
     description = f"{keys} {'key' if keys == 1 else 'keys'} in {slots} slots"
+    if slots and not recipients and (working := _still_working(kernel)):
+        return HandoverBacklog(
+            remaining=slots,
+            description=description,
+            has_recipient=False,
+            marker=working,
+            obstacle=f"still finishing their work: {', '.join(map(core.name_of, working))}",
+            is_at_risk=store.has_application_data,
+            is_in_use=True,
+        )
     if not slots and not kernel.log.staying_voters_have_quorum():
         # Slot handovers are committed through the Raft log, so nodes that shut down concurrently
         # must stay up to provide a quorum for each other.

@@ -163,6 +163,10 @@ class DataLossReporter:
             await self._clock.sleep_until(next_second(self._clock.now()))
             await self._report(empty_after=EMPTY_AFTER)
 
+    async def report_now(self) -> None:
+        """Record without delay that this node holds application data, if it does."""
+        await self._report(empty_after=EMPTY_AFTER)
+
     async def _report_last(self) -> None:
         with self._clock.timeout_at(self._clock.now() + STOP_TIMEOUT):
             await self._report(empty_after=0.0)

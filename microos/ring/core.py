@@ -117,6 +117,8 @@ class LiveMembersChanged(msgspec.Struct, frozen=True):
     in_sync_epochs: Mapping[ReplicaOwner, int] = {}
     """For each live process, the latest ring epoch in which all of its replicas were in sync."""
     zones: Mapping[NodeId, str] = {}
+    with_saved_keys: tuple[BootId, ...] = ()
+    """The live processes that have restored the ring, or are about to."""
 
     @staticmethod
     def from_views(views: Iterable[RingMemberView]) -> LiveMembersChanged:
@@ -130,6 +132,7 @@ class LiveMembersChanged(msgspec.Struct, frozen=True):
                 if view.state == "alive"
             },
             {view.node_id: view.zone for view in up},
+            tuple(view.boot for view in up if view.has_saved_keys),
         )
 
 
@@ -206,6 +209,7 @@ class StoreCore:
         self._up: Mapping[NodeId, BootId] = {}
         self._in_sync_epochs: Mapping[ReplicaOwner, int] = {}
         self._zones: Mapping[NodeId, str] = {}
+        self._with_saved_keys: tuple[BootId, ...] = ()
         self._under_replicated: int | None = None
         """The cached value of `under_replicated`, or None if it must be recomputed."""
         self._number = last_operation
@@ -683,6 +687,7 @@ class StoreCore:
             case LiveMembersChanged():
                 self._up, self._in_sync_epochs = message.boots, message.in_sync_epochs
                 self._zones = message.zones
+                self._with_saved_keys = message.with_saved_keys
                 self._coordinator_links.retain(self._up)
                 self._under_replicated = None
                 self._routes.invalidate()
@@ -814,6 +819,9 @@ class StoreCore:
         return owner == self.me or self._up.get(owner.node_id) == owner.boot
 
     def has_restarted(self, owner: ReplicaOwner) -> bool:
+        is_restoring = any(boot != self.ring.restorer for boot in self._with_saved_keys)
+        if is_restoring and not self.is_up(owner):
+            return True  # The restoring node succeeds every owner, whatever its node ID was.
         boot = (
             self.me.boot
             if owner.node_id == self.me.node_id

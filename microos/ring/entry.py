@@ -228,6 +228,17 @@ def from_wire(entry: bytes, now: int) -> bytes:
     return entry[:16] + min(now + expiry_of(entry), EXPIRY_MAX).to_bytes(6, "big") + entry[22:]
 
 
+def shift_expiries(entries: dict[bytes, bytes], shift: int, now: int) -> None:
+    """Move each expiry by `shift` ms, and replace the entries that end by `now` with tombstones."""
+    for name, entry in entries.items():
+        if expiry := int.from_bytes(entry[16:22], "big"):
+            expiry = min(expiry + shift, EXPIRY_MAX)
+            if expiry <= max(now, 0):
+                entries[name] = to_tombstone(entry)
+            else:
+                entries[name] = entry[:16] + expiry.to_bytes(6, "big") + entry[22:]
+
+
 def ttl_to_ms(ttl: float | None) -> int:
     """Round a TTL up to whole milliseconds. None and out-of-range TTLs become 0 (no expiry)."""
     ttl_ms = inf if ttl is None else ttl * 1000.0

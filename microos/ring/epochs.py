@@ -36,8 +36,8 @@ every combination of state and command.
 The state is encoded as a MessagePack array of about 20 KiB with these fields: revision, epoch
 number, members, sorted owners, current and next replica sets (three little-endian 16-bit owner
 indexes per slot, with 0xFFFF for none), positions (a little-endian 64-bit integer per slot),
-decommissioned owners, newest boots, pause reason, and resets (like the positions, or empty if there
-are none).
+decommissioned owners, newest boots, pause reason, resets (like the positions, or empty if there
+are none), and restorer.
 
 Source: the stages of topology changes in ScyllaDB (docs/dev/topology-over-raft.md in its
 repository); Aguilera et al., "Dynamic Atomic Storage Without Consensus" (2011).
@@ -120,6 +120,8 @@ class RingState(msgspec.Struct, frozen=True):
     """The reason why ring changes are paused, or an empty string if they aren't."""
     resets: tuple[Revision, ...] = _NO_POSITIONS
     """For each slot, the revision of the command that last reset it, or 0 if none has."""
+    restorer: BootId = BootId(0)
+    """The process that last restored the ring from saved keys, or 0 if none has."""
 
     def joint(self) -> tuple[int, ...]:
         """Return the joint slots in ascending order."""
@@ -151,6 +153,7 @@ class RingState(msgspec.Struct, frozen=True):
             {owner: tuple(slots) for owner, slots in holdings.items()},
             self.paused,
             self.resets,
+            self.restorer,
         )
 
     def check(self) -> None:
@@ -235,8 +238,22 @@ class FenceSlots(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """The ring revision that the proposer based its decision on."""
 
 
+class RestoreRing(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Start an epoch whose only member has loaded what all current owners saved (`saved.py`)."""
+
+    member: RingMember
+    seen: Revision
+    """The ring revision whose owners saved the keys. The command fails if there is a newer one."""
+
+
 RingCommand = (
-    ProposeRingEpoch | SettleSlots | DecommissionOwners | PauseRing | ResumeRing | FenceSlots
+    ProposeRingEpoch
+    | SettleSlots
+    | DecommissionOwners
+    | PauseRing
+    | ResumeRing
+    | FenceSlots
+    | RestoreRing
 )
 decode_command: Decoder[RingCommand] = Decoder(RingCommand)
 
@@ -298,6 +315,8 @@ def apply(
             return _settle(state, command, revision)
         case FenceSlots():
             return _fence(state, command, revision)
+        case RestoreRing():
+            return _restore(state, command, revision)
         case DecommissionOwners():
             return _decommission(state, command, revision)
         case PauseRing():
@@ -414,6 +433,26 @@ def _decommissioned_by(
         **dict.fromkeys(command.decommissioned, DecommissionReason.LEFT),
         **dict.fromkeys(replaced, DecommissionReason.BOOT),
     }
+
+
+def _restore(state: RingState, command: RestoreRing, revision: Revision) -> RingTransition:
+    member = command.member
+    if not is_valid_member(member):
+        return RingTransition(state, _bad_request("a valid member"))
+    if command.seen != state.revision:
+        return RingTransition(state, _stale("the ring has changed"))
+    restored = msgspec.structs.replace(
+        state,
+        number=state.number + 1,
+        members=(member,),
+        resets=(revision,) * SLOTS,
+        restorer=member.boot,
+    )
+    current: list[ReplicaSet] = [(member.owner,)] * SLOTS
+    changed = dict.fromkeys(range(SLOTS))
+    after = _with_replica_sets(restored, revision, current, list(_NO_REPLICA_SETS), changed, {})
+    proposed = RingEpochProposed(after.number, revision, members=1, changed=SLOTS, joint=0)
+    return RingTransition(after, _result(after, SLOTS), (proposed,))
 
 
 # Completing slot migrations.
@@ -594,6 +633,7 @@ class _RingSnapshot(msgspec.Struct, frozen=True, array_like=True):
     newest: tuple[tuple[NodeId, Incarnation, BootId], ...]
     paused: str
     resets: bytes = b""
+    restorer: BootId = BootId(0)
 
 
 _decode_snapshot: Decoder[_RingSnapshot] = Decoder(_RingSnapshot)
@@ -629,6 +669,7 @@ def encode_state(state: RingState) -> bytes:
             tuple((node_id, *known) for node_id, known in state.newest.items()),
             state.paused,
             _POSITIONS.pack(*state.resets) if any(state.resets) else b"",
+            state.restorer,
         )
     )
 
@@ -652,6 +693,7 @@ def decode_state(data: bytes) -> RingState:
             {node_id: (incarnation, boot) for node_id, incarnation, boot in found.newest},
             found.paused,
             _POSITIONS.unpack(found.resets) if found.resets else _NO_POSITIONS,
+            found.restorer,
         )
     except (IndexError, LayoutError) as error:
         raise RemoteProtocolError(f"cannot decode the ring state: {error}") from error

@@ -226,8 +226,7 @@ def replica_quotas(
 
 
 def _path(member: RingMember) -> TopologyPath:
-    zone = member.zone or member.host
-    return member.region or zone, zone, member.host, member.node_id
+    return member.region or member.domain, member.domain, member.host, member.node_id
 
 
 def split_by_weight(

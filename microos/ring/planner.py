@@ -24,8 +24,8 @@ the smaller side of a network partition could take over the entire ring if it ha
 majority of the voters. When the limit is exceeded, ring changes are paused until all dead members
 have rejoined. The pause also ends after one minute if only a minority of the members are still
 dead, because a node without a data directory never rejoins under its old ID. The members of one
-zone among three or more count as a minority however many they are, because machines may run
-different numbers of workers.
+zone or host among three or more count as a minority however many they are, because machines may
+run different numbers of workers.
 
 If most of a slot's owners are known to have exited, and the remaining one has been dead for as long
 as it takes to replace a member, the slot is fenced (`epochs.py`). That happens when only two of
@@ -52,7 +52,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos._base.types import NodeId, Revision, region_of
+from microos._base.types import NodeId, Revision
 from microos.ring.diagnostics import PlannerDiagnostic, RingRemovalsHeld
 from microos.ring.epochs import (
     REPLICAS,
@@ -133,7 +133,7 @@ class RingPlanner:
         self._removing: tuple[NodeId, ...] = ()
         """The dead members that the last proposed epoch left out of the ring."""
         self._removed: deque[tuple[float, str]] = deque()
-        """The time and the zone of each member that was recently removed as dead."""
+        """The time and failure domain of each member that was recently removed as dead."""
         self._settle_at = -inf
         """The earliest time to check again for slots whose migration has completed."""
         self._retry_at = -inf
@@ -168,7 +168,7 @@ class RingPlanner:
         if now < self._deadline:
             return
         self._deadline = inf
-        if self._in_flight:
+        if self._in_flight or self._awaits_restore():
             return
         if now < self._retry_at:
             self._wake_by(self._retry_at)
@@ -195,7 +195,7 @@ class RingPlanner:
             self._epoch_at = now
             current = {member.node_id for member in state.members}
             self._removed.extend(
-                (now, member.zone)
+                (now, member.domain)
                 for member in self._state.members
                 if member.node_id in self._removing and member.node_id not in current
             )
@@ -231,6 +231,13 @@ class RingPlanner:
             if node_id not in self._views
         }
 
+    def _awaits_restore(self) -> bool:
+        """Return whether all current owners are gone, and a node is loading what they saved."""
+        state = self._state
+        if not any(view.is_restoring(state.restorer) for view in self._views.values()):
+            return False
+        return not any(self._is_live(owner) for owners in state.current for owner in owners)
+
     def _wake_by(self, time: float) -> None:
         self._deadline = min(self._deadline, time)
 
@@ -243,7 +250,7 @@ class RingPlanner:
         if state.paused:
             return ResumeRing() if self._may_resume(dead, limit, now) else None
         due = self._due(dead, now)
-        if due and len(dead) + len(self._removed) > limit and not self._is_one_zone(dead):
+        if due and len(dead) + len(self._removed) > limit and not self._is_one_domain(dead):
             self._diagnostics.append(RingRemovalsHeld(tuple(dead), limit))
             return PauseRing(PAUSE_REASON)
         members = self._members(due, now) or self._members(due, inf)
@@ -270,7 +277,7 @@ class RingPlanner:
         """Return whether the ring was paused by the planner and can now be resumed."""
         if self._state.paused != PAUSE_REASON:
             return False
-        if self._is_one_zone(dead):
+        if self._is_one_domain(dead):
             return True
         if len(dead) > limit:
             return False
@@ -282,15 +289,15 @@ class RingPlanner:
             return False
         return True
 
-    def _is_one_zone(self, dead: Collection[NodeId]) -> bool:
-        """Return whether the dead members share a zone that holds one replica of a slot at most."""
+    def _is_one_domain(self, dead: Collection[NodeId]) -> bool:
+        """Return whether the dead members are in one failure domain out of three or more."""
         members = self._state.members
-        zones = {member.zone for member in members}
-        affected = {member.zone for member in members if member.node_id in dead}
-        if len(zones) < REPLICAS or len(affected) != 1:
+        domains = {member.domain for member in members}
+        affected = {member.domain for member in members if member.node_id in dead}
+        if len(domains) < REPLICAS or len(affected) != 1:
             return False
-        # Members of other zones that were just removed may be on the same side of a partition.
-        return all(zone in affected for _, zone in self._removed)
+        # Members of other domains that were just removed may be on the same side of a partition.
+        return all(domain in affected for _, domain in self._removed)
 
     def _dead(self, owners: Iterable[ReplicaOwner]) -> dict[NodeId, float]:
         """Return the nodes of the owners that appear dead, each with the time when that began."""
@@ -346,13 +353,9 @@ class RingPlanner:
                 continue
             before = members.pop(view.node_id, None)
             is_new = before is None or before.boot != view.boot
-            incarnation = view.incarnation
+            member = view.as_member()
             if before is not None and before.boot == view.boot:
-                incarnation = before.incarnation
-            region = region_of(view.zone) if "/" in view.zone else ""
-            member = RingMember(
-                view.node_id, view.boot, view.weight, view.zone, incarnation, region, view.host
-            )
+                member = msgspec.structs.replace(member, incarnation=before.incarnation)
             if (
                 view.participate
                 and is_valid_member(member)

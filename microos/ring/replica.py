@@ -87,6 +87,10 @@ class Replica:
         """The number of slots that have this node as a current owner."""
         self.ready: dict[int, None] = {}
         """Migrating slots for which this node is a next owner and has caught up."""
+        self.is_frozen = False
+        """Whether the replicas have been saved, after which they must not acknowledge anything."""
+        self.restored: EntryStore | None = None
+        """The store to switch to once the ring says that this process has restored it."""
         self._promises: dict[tuple[int, bytes], bytes] = {}
         self._promise_watermark = NO_VERSION
         """The highest promised ballot evicted to save memory. Older ballots are rejected."""
@@ -108,6 +112,10 @@ class Replica:
                 self.synced.pop(slot, None)
         for slot in changed:
             self.ready.pop(slot, None)
+        if self.restored is not None and ring.restorer == self.me.boot:
+            self.restored.watched = self.store.watched
+            self.store = self.restored
+            self.restored = None
         if changed and self._promises:
             # Discard the Paxos promises for the changed slots, since requests based on an older
             # ring revision are rejected anyway.
@@ -174,6 +182,8 @@ class Replica:
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             return self._respond(ReplicaCode.WRONG_BOOT, now)
+        if self.is_frozen:
+            return self._respond(ReplicaCode.WRONG_BOOT, now)  # To the sender, it has exited.
         return _HANDLERS[type(request)](self, request, now)
 
     def _respond(
@@ -290,6 +300,8 @@ class Replica:
             None if the entry is now stored, or a tuple of the rejection code, the newer entry's
             header and the promised ballot.
         """
+        if self.is_frozen:
+            return ReplicaCode.FULL, None, b""
         now_ms = int(now * 1000.0)
         stored = self.store.get(slot, name, now_ms)
         entry = from_wire(entry, now_ms)

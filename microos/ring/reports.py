@@ -4,8 +4,13 @@ from typing import Literal
 
 import msgspec
 
-from microos._base.types import BootId, Incarnation, NodeId, Revision
-from microos.ring.ring import ReplicaOwner
+from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
+from microos.ring.ring import ReplicaOwner, RingMember
+
+ShutdownStage = Literal["", "working", "drained", "frozen"]
+"""How far a stopping node has come: its application code is still `working`, has `drained`, or its
+replicas are `frozen` and it has finished saving them. Empty if the node isn't stopping.
+"""
 
 
 class RingMemberView(msgspec.Struct, frozen=True):
@@ -31,6 +36,23 @@ class RingMemberView(msgspec.Struct, frozen=True):
     is_full: bool = False
     """Whether the node has run out of memory while filling its replicas."""
     host: str = ""
+    stage: ShutdownStage = ""
+    has_saved_keys: bool = False
+    """Whether the node started with keys from its previous run, and hasn't discarded them."""
+
+    @property
+    def is_up(self) -> bool:
+        return self.state in ("alive", "suspect")
+
+    def is_restoring(self, restorer: BootId) -> bool:
+        """Return whether the node is about to restore a ring that has the given `restorer`."""
+        return self.has_saved_keys and self.is_up and self.boot != restorer
+
+    def as_member(self) -> RingMember:
+        region = region_of(self.zone) if "/" in self.zone else ""
+        return RingMember(
+            self.node_id, self.boot, self.weight, self.zone, self.incarnation, region, self.host
+        )
 
 
 class RingMemberTable(msgspec.Struct, frozen=True):

@@ -61,6 +61,11 @@ class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def owner(self) -> ReplicaOwner:
         return ReplicaOwner(self.node_id, self.boot)
 
+    @property
+    def domain(self) -> str:
+        """The member's zone or, if it has none, its host."""
+        return self.zone or self.host
+
 
 ReplicaSet = tuple[ReplicaOwner, ...]
 """A slot's distinct owners, in order of preference."""
@@ -131,6 +136,8 @@ class Ring(msgspec.Struct, frozen=True):
     """For each slot, the revision at which it last started over without its former owners, or 0.
     Whatever a process stored, sent or acknowledged on an older ring is void (`epochs.py`).
     """
+    restorer: BootId = BootId(0)
+    """The process that last restored the ring from saved keys, or 0 if none has."""
 
     def current(self, slot: int) -> ReplicaSet:
         """Return the current replica set, which is empty before the first ring epoch."""

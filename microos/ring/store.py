@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import islice, takewhile
 from typing import Any
 
@@ -160,6 +160,10 @@ class EntryStore:
         for name in sorted(entries):
             yield name, entries[name]
 
+    def view(self, slot: int) -> Mapping[bytes, bytes]:
+        """Return a slot's entries by name, without copying them."""
+        return self._slots.get(slot, {})
+
     # Writing.
 
     def has_room(self, slot: int, name: bytes, entry: bytes) -> bool:
@@ -224,6 +228,35 @@ class EntryStore:
         if end:
             self._ends.add((slot, name), end / 1000.0)
         return True
+
+    def load(self, slots: Mapping[int, dict[bytes, bytes]]) -> Iterator[None]:
+        """Fill an empty store, which takes over the dictionaries, yielding after each slot.
+
+        This is several times faster than `apply`, mostly because the names are sorted only once.
+        """
+        assert not self._slots
+        names: list[bytes] = []
+        for slot, entries in slots.items():
+            digest = self.digest(slot)
+            for name, entry in entries.items():
+                digest ^= _entry_hash(name, entry)
+                cost = cost_of(name, entry)
+                self.size += cost
+                flags = entry[FLAGS_OFFSET]
+                if flags & TOMBSTONE:
+                    self.tombstone_size += cost
+                    self.tombstones[slot] = self.tombstones.get(slot, 0) + 1
+                    continue
+                names.append(name)
+                if flags & EVICTABLE:
+                    self._evictable[name] = slot
+                if end := expiry_of(entry):
+                    self._ends.add((slot, name), end / 1000.0)
+            self._digests[slot] = digest
+            if entries:
+                self._slots[slot] = entries
+            yield
+        self._names.update(names)
 
     def expire(self, now: float) -> int:
         """Replace the entries that have expired by `now` with tombstones, and return the count."""

@@ -62,6 +62,12 @@ class RingOwnership:
         """Return the ring and its replicated state, as applied on this node."""
         return self.machine.ring, self.machine.state
 
+    @property
+    def is_restoring(self) -> bool:
+        """Whether this node is about to restore the ring from the keys in its data directory."""
+        has_saved_keys = self._members.adverts.own.has_saved_keys
+        return has_saved_keys and self.machine.ring.restorer != self.owner.boot
+
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the ring changes."""
         self._callbacks.append(callback)
@@ -87,10 +93,6 @@ class RingOwnership:
 
     def report_event(self, event: object) -> None:
         """Log an event from the ring's state machine or planner, unless the event is stale."""
-        members = self._members
-        # A single-node cluster is expected to lose its in-memory data on every restart.
-        if isinstance(event, ReplicasLost) and len(members.all()) == 1 and not members.former:
-            return
         if isinstance(event, ReplicasLost | OwnersDecommissioned):
             has_data = any(check(event.owners) for check in self._data_checks)
             event = msgspec.structs.replace(event, application_data=has_data)

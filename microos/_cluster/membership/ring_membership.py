@@ -25,7 +25,7 @@ from microos.errors import RemoteProtocolError
 from microos.gossip.members import OBSERVER, GossipMember, MemberState
 from microos.raft.health import MemberHealth
 from microos.raft.sessions import CLUSTER_VERSION
-from microos.ring.reports import RingMemberTable, RingMemberView
+from microos.ring.reports import RingMemberTable, RingMemberView, ShutdownStage
 from microos.settings import RingSettings
 
 STATE_RING = 2
@@ -64,6 +64,9 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     """The number of entries copied into new replicas. Only updated while an owner is draining."""
     is_full: bool = False
     """Whether the node has too little memory to finish syncing its replicas."""
+    stage: ShutdownStage = ""
+    has_saved_keys: bool = False
+    """Whether the node started with keys from its previous run, and hasn't discarded them."""
 
 
 _decode_advert: Decoder[RingAdvert] = Decoder(RingAdvert)
@@ -115,13 +118,24 @@ class RingMembership:
         self._is_revoked = is_revoked
         self._adverts: dict[bytes, RingAdvert] = {}
 
-    def begin(self) -> None:
+    @property
+    def own(self) -> RingAdvert:
+        return self._own
+
+    def begin(self, *, has_saved_keys: bool = False) -> None:
         """Make the initial announcement, based on the settings."""
-        self._announce()
+        self._announce(has_saved_keys=has_saved_keys)
 
     def end(self, departure: Departure = "") -> None:
         """Announce that this node is releasing its ring slots, along with its departure mode."""
-        self._announce(participate=False, departure=departure)
+        self._announce(participate=False, departure=departure, stage=self._own.stage or "working")
+
+    def set_stage(self, stage: ShutdownStage) -> None:
+        """Announce how far this node's shutdown has come."""
+        self._announce(stage=stage)
+
+    def set_has_saved_keys(self, has_saved_keys: bool) -> None:
+        self._announce(has_saved_keys=has_saved_keys)
 
     def set_in_sync_epoch(self, epoch: int) -> None:
         """Announce that all of this node's replicas are in sync as of a ring epoch."""
@@ -234,6 +248,8 @@ class RingMembership:
                     advert.entries_filled,
                     advert.is_full,
                     member.address.host,
+                    stage=advert.stage,
+                    has_saved_keys=advert.has_saved_keys,
                 )
             )
         return tuple(views)

@@ -5,7 +5,8 @@ Each feature transfers its own data. It registers a function that returns its `H
 node may exit:
 
     no backlog                            complete
-    no node can take it                   warn that in-memory data is dropped; exit normally
+    other stopping nodes still use it     keep waiting, until their grace period has ended too
+    no node can take it                   save it if possible, or else warn; exit normally
     advancing                             keep waiting, and log the progress
     stalled, over the limit, or aborted   log what is at risk; exit with a `ShutdownError`
 """
@@ -52,6 +53,12 @@ class HandoverBacklog(msgspec.Struct, frozen=True, kw_only=True):
     """A description of what is blocking the handover, if known."""
     is_at_risk: bool = True
     """Whether abandoning the handover could lose data. If not, no warning or error is reported."""
+    is_in_use: bool = False
+    """Whether there is no recipient, but other stopping nodes run code that may need the data."""
+
+    @property
+    def is_pending(self) -> bool:
+        return self.has_recipient or self.is_in_use
 
 
 class HandoverTracker:
@@ -80,8 +87,8 @@ class HandoverTracker:
 
     @property
     def is_pending(self) -> bool:
-        """Whether the last poll found data that another node could take."""
-        return any(backlog.has_recipient for backlog in self._current.values())
+        """Whether the last poll found data that another node could take, or still uses."""
+        return any(backlog.is_pending for backlog in self._current.values())
 
     def poll(self, now: float) -> None:
         """Read every backlog, and log the progress if a report is due."""
@@ -95,7 +102,7 @@ class HandoverTracker:
         if self.is_pending and now >= self._report_at:
             self._report_at = now + REPORT_INTERVAL
             for name, backlog in self._current.items():
-                if backlog.has_recipient:
+                if backlog.is_pending:
                     elapsed = round(now - self._started_at, 1)
                     log_event(
                         self._emit,
@@ -107,11 +114,17 @@ class HandoverTracker:
                         obstacle=backlog.obstacle,
                     )
 
+    def discard(self, name: str) -> None:
+        """Forget a backlog whose data is safe without a handover."""
+        self._current.pop(name, None)
+
     def reason_to_give_up(self, now: float) -> str:
         """Return `timeout` or `stalled` if the node should stop waiting, or an empty string."""
         limit = self._settings.drain_timeout
         if limit is not None and now >= self._started_at + limit:
             return "timeout"
+        if any(backlog.is_in_use for backlog in self._current.values()):
+            now -= self._settings.grace_period  # Waiting for application code isn't a stall.
         return "stalled" if now >= self._advanced_at + self._settings.stall_timeout else ""
 
     def conclude(self, node_name: str, reason: str) -> ShutdownError | None:

@@ -5,6 +5,7 @@
     data moves to other nodes (`handover.py`) ┘                while it makes progress
     lifespan hooks finish (`on_drained`)
     features clean up (`on_leave`); any late writes are handed over too
+    data that no node could take is saved (`add_saver`)
     leadership and, if necessary, the Raft vote move         `vote_handover.py`
     gossip announces the departure, and all links close
 
@@ -13,11 +14,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from math import inf
 
 import trio
 
+from microos._base.types import NodeId
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.local_node import LocalNode
@@ -27,6 +30,7 @@ from microos._cluster.shutdown.leases import LeaseTracker
 from microos._cluster.shutdown.vote_handover import VoteHandover
 from microos._cluster.telemetry import NodeTelemetry
 from microos._cluster.transport import NodeTransport
+from microos._storage.files import replace_file
 from microos.errors import ShutdownError
 from microos.gossip.diagnostics import LeaveCompleted
 
@@ -68,6 +72,7 @@ class ShutdownSequence:
         self._on_stop: list[Callable[[float], Awaitable[None]]] = []
         self._on_drained: list[Callable[[float], Awaitable[None]]] = []
         self._on_leave: list[Callable[[], Awaitable[None]]] = []
+        self._savers: dict[str, Callable[[], Awaitable[bool]]] = {}
         self._backlogs: dict[str, Callable[[], HandoverBacklog | None]] = {}
         self._is_acknowledged = False
         self._is_spread = trio.Event()
@@ -82,6 +87,12 @@ class ShutdownSequence:
         """Set if the node abandoned a handover that could have succeeded."""
         self.has_successor = False
         """Whether a sibling worker will restart this node from its files after it has stopped."""
+        self.siblings: set[NodeId] = set()
+        """The nodes of the workers that share this node's directory."""
+        self.write_file: Callable[[str, Sequence[bytes]], Awaitable[None]] | None = None
+        """Durably writes a file to the data directory, or None if this process has none."""
+        if local.settings.data_dir is not None:
+            self.write_file = partial(replace_file, local.runtime.disk)
         telemetry.subscribe(LeaveCompleted, self._on_leave_completed)
 
     def on_coordinate(self, task: Callable[[], Awaitable[None]]) -> None:
@@ -117,6 +128,15 @@ class ShutdownSequence:
                 finished.
         """
         self._backlogs[name] = backlog
+
+    def add_saver(self, name: str, save: Callable[[], Awaitable[bool]]) -> None:
+        """Let a feature save what it couldn't hand over, unless the shutdown is aborted.
+
+        Args:
+            name: The name of the feature's handover.
+            save: Returns whether the data is safe now.
+        """
+        self._savers[name] = save
 
     async def coordinate(self) -> None:
         """Run the `on_coordinate` tasks, unless they have already run. Call this before `stop`."""
@@ -227,12 +247,16 @@ class ShutdownSequence:
                     handovers.poll(clock.now())
                     with clock.timeout_at(clock.now() + POLL_INTERVAL):
                         await work_ended.wait()
+            self._members.adverts.set_stage("drained")
             while True:
                 handovers.poll(clock.now())
                 if not handovers.is_pending or handovers.reason_to_give_up(clock.now()):
                     reason = handovers.reason_to_give_up(clock.now())
                     break
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            for name, save in self._savers.items():
+                if await save():
+                    handovers.discard(name)
         if reason == "aborted":
             handovers.poll(clock.now())
         self.error = handovers.conclude(self._name, reason)

@@ -183,6 +183,14 @@ class WorkerRegistry(ABC):
             StorageError: With reason `locked` if another process holds it.
         """
 
+    @abstractmethod
+    async def write_file(self, name: str, parts: Sequence[bytes]) -> None:
+        """Durably write a file that only this worker uses, without holding the directory.
+
+        Raises:
+            OSError: If writing fails.
+        """
+
     def lock_descriptor(self) -> int | None:
         """Return a file descriptor that keeps the registration live in a child that inherits it."""
         return None

@@ -99,6 +99,8 @@ class DirectorySharing:
                 "directory writable, or free up disk space",
                 reason="failed",
             ) from error
+        if self.member_settings.data_dir is not None and is_observer:
+            own.shutdown.write_file = self._siblings.write_file
         own.tasks.spawn(partial(self._follow_siblings, own))
         own.readiness.siblings = self._other_workers
         if is_observer:
@@ -134,6 +136,8 @@ class DirectorySharing:
         while True:
             while not self._siblings.is_directory_free():
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            if own.members.adverts.own.stage == "frozen":
+                return  # A member that is about to exit mustn't load the keys that were just saved.
             try:
                 if await self._is_directory_retired(own):
                     return
@@ -229,6 +233,10 @@ class DirectorySharing:
             try:
                 live, ended = await self._siblings.read()
                 self._contemporaries.update(sibling.pid for sibling in live)
+                # A worker that has exited still matters for as long as it owns keys.
+                owners = {owner.node_id for owner in node.ring.current()[0].holdings}
+                node.shutdown.siblings &= owners
+                node.shutdown.siblings |= {sibling.node_id for sibling in live}
                 found = [address for sibling in live for address in sibling.addresses]
                 node.members.update_seeds(
                     [a for a in found if a not in known], [a for a in known if a not in found]
@@ -321,7 +329,7 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
     The ring normally waits for an operator if most owners of a key are dead, because an unreachable
     node may return. Here, the released file lock proves that the worker has exited.
     """
-    if not member.readiness.is_ready:
+    if not member.readiness.is_ready or member.ring.is_restoring:
         return False
     state = next((each.state for each in member.members.all() if each.node_id == node_id), None)
     if state is MemberState.ALIVE:

@@ -3,6 +3,7 @@
     DIRECTORY/lock                 held by the process that runs the directory's member
     DIRECTORY/workers/             locked briefly to read or change the files below
     DIRECTORY/workers/PID-RANDOM   a process's `WorkerRegistration`, locked while its node is open
+    DIRECTORY/keys-BOOT            a worker's in-memory keys, between a stop and the next start
 
 The directory is `data_dir`. If that setting is absent, a server's workers share a temporary
 directory under the user's private runtime directory (`_net/local.py`). Its name is derived from the
@@ -43,6 +44,7 @@ from microos._cluster.workers.registry import (
 )
 from microos._net.local import WORKERS_DIRECTORY, private_directory
 from microos._security.keyring import parse_keys
+from microos._storage.files import replace_file
 from microos._storage.system import LOCK, SystemDisk, lock_fingerprint
 from microos.errors import StorageError
 from microos.settings import Settings
@@ -181,6 +183,13 @@ class SiblingRegistry(WorkerRegistry):
 
     async def acquire_directory(self) -> SystemDisk:
         return await SystemDisk.acquire(self.directory)
+
+    async def write_file(self, name: str, parts: Sequence[bytes]) -> None:
+        disk = SystemDisk.without_lock(self.directory)
+        try:
+            await replace_file(disk, name, parts)
+        finally:
+            await disk.close()
 
     def lock_descriptor(self) -> int | None:
         return None if self._file is None else self._file.number

@@ -1,0 +1,197 @@
+"""Keeps in-memory buckets across a restart if one directory's workers are the whole ring.
+
+    stop    nobody can take the keys ─▶ every worker has finished its work (`_handover.py`)
+            ─▶ each freezes its replicas and writes them to `keys-BOOT` ─▶ all exit
+    start   the directory's member merges the files ─▶ removes them, durably
+            ─▶ commits `RestoreRing`, and owns every slot ─▶ the other workers join as usual
+
+While the member is loading, it announces that, so that the leader doesn't give the slots up and
+operations wait instead of failing. If anything is missing or damaged, it withdraws the
+announcement, and the ring starts empty and reports the loss as it does after any crash.
+
+`ring/saved.py` decides whether the files are complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from microos._cluster.kernel import Kernel
+from microos._cluster.local_node import SAVED_KEYS
+from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._storage.files import TEMPORARY_SUFFIX, read_file, wrap_os_errors
+from microos._telemetry.log_record import log_event
+from microos.errors import MicroosError, StorageError
+from microos.kv._driver import StoreDriver
+from microos.kv._handover import INTERNAL_PREFIX, recipients_of
+from microos.ring.epochs import RestoreRing
+from microos.ring.ring import SLOTS
+from microos.ring.saved import ReplicaMerge, UnusableReplicasError, current_owners, freeze
+from microos.ring.store import EntryStore
+
+POLL_INTERVAL = 0.02
+"""Seconds between checks whether the other workers have saved their keys."""
+
+COMMIT_TIMEOUT = 5.0
+
+RETRY_DELAY = 0.2
+"""Seconds before `RestoreRing` is submitted again."""
+
+
+class SavedKeys:
+    """Saves this node's replicas when it stops, and restores those of the previous run.
+
+    Args:
+        on_restored: Called once this node owns the restored keys.
+    """
+
+    def __init__(
+        self, kernel: Kernel, driver: StoreDriver, on_restored: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._driver = driver
+        self._on_restored = on_restored
+        self._restore_ended = trio.Event()
+        kernel.shutdown.add_saver("kv", self._save)
+        if kernel.local.has_saved_keys:
+            kernel.tasks.on_start(self._restore)
+            kernel.shutdown.on_stop(self._finish_restore)
+
+    # Stopping.
+
+    async def _save(self) -> bool:
+        """Save the replicas if this directory has the whole ring, and return whether it did."""
+        kernel = self._kernel
+        ring = kernel.ring.current()[0]
+        write_file = kernel.shutdown.write_file
+        if write_file is None or not ring.number or recipients_of(kernel):
+            return False
+        nodes = {owner.node_id for owner in current_owners(ring)}
+        if not nodes <= {kernel.node_id, *kernel.shutdown.siblings}:
+            return False
+        if kernel.ring.owner not in ring.holdings:
+            return True  # It has handed everything over to workers that are now saving it.
+
+        replica = self._driver.core.replica
+        parts = freeze(replica, self._clock.now(), self._clock.wall())
+        name = f"{SAVED_KEYS}{kernel.ring.owner.boot:016x}"
+        try:
+            with wrap_os_errors(name):
+                await write_file(name, parts)
+        except StorageError as error:
+            is_saved = False
+            log_event(kernel.telemetry.emit, "error", "kv.keys_not_saved", reason=str(error))
+        else:
+            is_saved = True
+            log_event(kernel.telemetry.emit, "info", "kv.keys_saved", keys=_count(replica.store))
+        kernel.members.adverts.set_stage("frozen")
+
+        # Keep the directory locked until all files are there, or its next holder would find an
+        # incomplete set and discard it.
+        with self._clock.timeout_at(self._clock.now() + kernel.settings.shutdown.stall_timeout):
+            while any(
+                view.node_id in nodes and view.is_up and view.stage in ("working", "drained")
+                for view in kernel.members.adverts.views()
+            ):
+                await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+        return is_saved
+
+    # Starting.
+
+    async def _finish_restore(self, deadline: float) -> None:
+        """Delay an early shutdown, so that keys whose files are gone get saved again."""
+        with self._clock.timeout_at(deadline), self._kernel.quorum_probe.until_cluster_gone():
+            await self._kernel.readiness.wait_ready()
+        if self._kernel.readiness.is_ready:
+            with self._clock.timeout_at(deadline):
+                await self._restore_ended.wait()
+
+    async def _restore(self) -> None:
+        kernel = self._kernel
+        await kernel.readiness.wait_ready()  # Only then is the ring known to be the latest.
+        try:
+            merge = await self._load()
+            await self._take_over_ring(merge)
+        except (UnusableReplicasError, StorageError) as error:
+            kernel.members.adverts.set_has_saved_keys(False)
+            log_event(
+                kernel.telemetry.emit,
+                "warning",
+                "kv.saved_keys_discarded",
+                reason=str(error),
+                advice=(
+                    "in-memory buckets start empty; to keep them, stop all workers with SIGTERM "
+                    "and give them time to exit"
+                ),
+            )
+        else:
+            self._report(merge)
+            await self._on_restored()
+        self._restore_ended.set()
+
+    async def _load(self) -> ReplicaMerge:
+        """Merge the files, and remove them whether or not they are usable."""
+        kernel = self._kernel
+        disk = kernel.runtime.disk
+        ring = kernel.ring.current()[0]
+        merge = ReplicaMerge(ring, kernel.settings.kv.memory, self._clock.now(), self._clock.wall())
+        with wrap_os_errors(f"{SAVED_KEYS}*"):
+            names = [name for name in await disk.names() if name.startswith(SAVED_KEYS)]
+            try:
+                for name in names:
+                    if not name.endswith(TEMPORARY_SUFFIX):
+                        for _ in merge.add(name, await read_file(disk, name)):
+                            await trio.lowlevel.checkpoint()
+            finally:
+                # This must be durable before any key is served. Otherwise a crash could bring back
+                # the files, and with them values that have been deleted in the meantime.
+                for name in names:
+                    await disk.remove(name)
+                await disk.sync()
+        for _ in merge.finish():
+            await trio.lowlevel.checkpoint()
+        return merge
+
+    async def _take_over_ring(self, merge: ReplicaMerge) -> None:
+        """Become the only owner of every slot, with the merged store."""
+        kernel = self._kernel
+        replica = self._driver.core.replica
+        replica.stamps.observe(merge.stamp, self._clock.now())
+        replica.restored = merge.store
+        if not kernel.settings.ring.participate:
+            # This node has taken over the directory, and passes the keys on to the workers.
+            self._driver.hand_over_on_stop()
+        while kernel.ring.is_restoring:
+            ring = kernel.ring.current()[0]
+            if any(ring.current(slot) != merge.ring.current(slot) for slot in range(SLOTS)):
+                replica.restored = None
+                raise UnusableReplicasError("other nodes have taken over the ring")
+            views = kernel.members.adverts.views()
+            member = next(view.as_member() for view in views if view.node_id == kernel.node_id)
+            command = RestoreRing(member, ring.revision)
+            with suppress(MicroosError):  # The ring shows whether the command has been applied.
+                await kernel.log.execute(OwnershipMachine, command, timeout=COMMIT_TIMEOUT)
+            if kernel.ring.is_restoring:
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+    def _report(self, merge: ReplicaMerge) -> None:
+        emit = self._kernel.telemetry.emit
+        log_event(emit, "info", "kv.keys_restored", keys=_count(merge.store))
+        if merge.has_clock_gone_back:
+            log_event(
+                emit,
+                "warning",
+                "kv.downtime_unknown",
+                advice=(
+                    "the wall clock is earlier than when the keys were saved, so those with a TTL "
+                    "have been dropped; synchronize the clock before the application starts"
+                ),
+            )
+
+
+def _count(store: EntryStore) -> int:
+    return store.count_values() - store.count_values(INTERNAL_PREFIX)
