@@ -44,7 +44,7 @@ def test_keys_survive_restarts_and_the_downtime_counts_toward_their_ttl() -> Non
         await log_in(cluster)
         await sessions(cluster).put("cy", "briefly", ttl=10.0)
         expires_at = cluster.now + 60.0
-        before = await sessions(cluster).get_entry("ann")
+        before = await sessions(cluster).read("ann")
 
         for _ in range(2):
             await cluster.stop(0)
@@ -54,7 +54,7 @@ def test_keys_survive_restarts_and_the_downtime_counts_toward_their_ttl() -> Non
         await cluster.stop(0)
         await start(cluster)
 
-        assert await sessions(cluster).get_entry("ann") == before
+        assert await sessions(cluster).read("ann") == before
         assert not saved_files(cluster.machines[0].memory_disk.durable())
         assert await sessions(cluster).get("cy") is None
         await cluster.sleep(expires_at - 0.1 - cluster.now)

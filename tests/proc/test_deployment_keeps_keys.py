@@ -29,12 +29,12 @@ def wait_until(condition):
 
 
 @shop.lifespan
-def finish_late(node):
+def finish_late():
     yield
     if number == count - 1:
         # The others are idle and have long begun to stop, but this worker still needs their keys.
         time.sleep(1.0)
-        sessions = node.kv.bucket("sessions", str)
+        sessions = microos.blocking.current_node().kv.bucket("sessions", str)
         sessions.put_many(dict.fromkeys(keys, generation))
         sessions.delete("0")
         if crashes:
