@@ -14,7 +14,7 @@ announcement, and the ring starts empty and reports the loss as it does after an
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 import trio
@@ -66,12 +66,15 @@ class SavedKeys:
     async def _save(self) -> bool:
         """Save the replicas if this directory has the whole ring, and return whether it did."""
         kernel = self._kernel
-        ring = kernel.ring.current()[0]
         write_file = kernel.shutdown.write_file
-        if write_file is None or not ring.number or recipients_of(kernel):
+        if write_file is None or recipients_of(kernel):
             return False
+        siblings: Sequence[str] = ()
+        with suppress(OSError):
+            siblings = await kernel.readiness.siblings()
+        ring = kernel.ring.current()[0]
         nodes = {owner.node_id for owner in current_owners(ring)}
-        if not nodes <= {kernel.node_id, *kernel.shutdown.siblings}:
+        if not nodes or not nodes <= {kernel.node_id, *siblings}:
             return False
         if kernel.ring.owner not in ring.holdings:
             return True  # It has handed everything over to workers that are now saving it.

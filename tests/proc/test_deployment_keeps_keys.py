@@ -86,6 +86,6 @@ def test_workers_that_stop_together_keep_their_keys_unless_one_crashes(tmp_path:
 
         assert deploy(machine, 3, "third", crashes=True) == dict.fromkeys(logged_in, "second")
         assert deploy(machine, 1, "after the crash") == {}
-        assert "kv.saved_keys_discarded" in machine.log
+        assert "ring.replicas_lost" in machine.log
     finally:
         machine.close()
