@@ -9,7 +9,7 @@
 #   make fix                          formats the code and applies the linters' fixes
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulation runs; SEED replays one
 #   make sim LAYER=node FAULT=operator SECONDS=60    only runs with this kind of fault, 60 s each
-#   make chaos [SECONDS=n SEED=n]     real members and clients under faults and deployments; checks their histories
+#   make chaos [SECONDS=n SEED=n TOPOLOGY=embedded|dedicated]    real processes under faults; checks safety and liveness
 #   make soak [MINUTES=60]            the example shop under load, restarts and kills; checks for leaks and lost orders
 #   make fuzz [MINUTES=n SEED=n]      fuzzes all decoders, cores and file readers
 #   make bench                        the benchmarks in benchmarks/, one table each
@@ -142,7 +142,7 @@ sim: $(READY)
 
 chaos: $(READY)
 	-tests/servers/fetch nftables
-	$(BIN)/python -m tests.chaos $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.chaos $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(if $(TOPOLOGY),--topology $(TOPOLOGY))
 
 soak: $(READY)
 	$(BIN)/python -m tests.soak $(if $(MINUTES),--minutes $(MINUTES))

@@ -1,18 +1,30 @@
 """Checks a history against `docs/guarantees.md`.
 
-| rule | meaning |
+A safety rule says that something never happens. These rules use only the order of operations, and
+draw no conclusion from the absence of something that could still happen. Slowness therefore can't
+violate them.
+
+| safety rule | meaning |
 |---|---|
 | register | the operations on each KV key and config document are linearizable |
 | version | a version has one value, and versions never decrease |
-| exclusion | a lock never has two running owners |
+| exclusion | a lock is granted again only once its owner has lost it |
 | token | a later grant of any lock has a higher fencing token |
 | call | a handler starts at most once per call, or three times if idempotent |
 | | it never starts if the caller gets `UnavailableError` |
-| event | every acknowledged event is handled, and is still retained at the end of the run |
-| | an event whose publisher got `UnavailableError` is neither |
+| event | an acknowledged event is retained, and its consumer group doesn't skip it |
+| | an event whose publisher got `UnavailableError` is neither retained nor handled |
+| task | an acknowledged task is never forgotten or given up, and a declined one never runs |
+| | an ID creates one task, whose one result comes from a run that no other follows |
+
+A liveness rule says that something happens in time, which a busy machine can also prevent.
+
+| liveness rule | meaning |
+|---|---|
 | deadline | every operation ends by its deadline |
-| recovery | all operations work soon after the faults, and no process exits on its own |
-| | a deployment stops every process with exit status 0 |
+| recovery | operations work and replicas are restored soon after the faults |
+| | in the end, all events are handled and all tasks have finished |
+| exit | no process exits on its own, and a deployment stops each with exit status 0 |
 """
 
 from __future__ import annotations
@@ -25,10 +37,12 @@ import msgspec
 from msgspec import UNSET
 
 from microos.router._policy import Retry
-from tests.chaos.history import Operation
+from tests.chaos.history import CANCELLED, Operation
 from tests.sim.checkers.linearizability import ANY, Step, first_impossible
 
-REGISTERS = ("plain", "atomic", "durable", "config")
+IN_MEMORY = ("plain", "atomic")
+
+REGISTERS = (*IN_MEMORY, "durable", "config")
 """The key types that behave like registers."""
 
 GRACE = 1.0
@@ -40,7 +54,7 @@ hung.
 """
 
 
-class Anomaly(msgspec.Struct, frozen=True):
+class Violation(msgspec.Struct, frozen=True):
     """A violated rule, and the operations that prove it."""
 
     rule: str
@@ -48,12 +62,17 @@ class Anomaly(msgspec.Struct, frozen=True):
     operations: Sequence[Operation]
 
 
-def find_anomalies(history: Sequence[Operation]) -> list[Anomaly]:
-    """Return the anomalies in a history, at most one per key and rule."""
+def check_safety(history: Sequence[Operation]) -> list[Violation]:
+    """Return the safety violations in a history, at most one per key and rule."""
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         by_key[operation.key].append(operation)
-    found: list[Anomaly] = []
+    double_losses = _double_losses(history)
+    retention_audit = _audit_start(history, "events")
+    # The lag is known to be current only on a node that has caught up for the retention audit.
+    consumer_audit = min(retention_audit, _audit_start(history, "consumers"))
+
+    found: list[Violation] = []
     for key, operations in by_key.items():
         match key.partition("/")[0]:
             case "lock":
@@ -61,28 +80,91 @@ def find_anomalies(history: Sequence[Operation]) -> list[Anomaly]:
             case "call":
                 found += _wrong_calls(operations)
             case "publish":
-                found += _wrong_events(operations)
+                found += _wrong_events(operations, retention_audit, consumer_audit)
+            case "task":
+                found += _wrong_tasks(operations)
             case name if name in REGISTERS:
-                found += _versions(operations)
-                found += _registers(operations)
-    found += _tokens(
-        [operation for operation in history if operation.kind == "lock" and operation.token]
-    )
-    found += _deadlines(history)
-    found += _failures(history)
+                guaranteed = _until(double_losses.get(_store_of(key), inf), operations)
+                found += _versions(guaranteed)
+                found += _registers(guaranteed)
+    found += _tokens([each for each in history if each.kind == "lock" and each.token])
     return found
+
+
+def unchecked(history: Sequence[Operation]) -> list[str]:
+    """Describe the parts of a history that `check_safety` can't judge."""
+    gaps = []
+    for store, time in _double_losses(history).items():
+        # A planned outage is a double loss too, but its keys aren't used again.
+        if any(each.begun > time + GRACE and _store_of(each.key) == store for each in history):
+            seconds = time - history[0].begun
+            gaps.append(f"in-memory keys after {seconds:.1f} s, when two of their owners were lost")
+    if _audit_start(history, "events") == -inf:
+        gaps.append("whether events were retained and handled, because the audit didn't finish")
+    elif _audit_start(history, "consumers") == -inf:
+        gaps.append("whether events were skipped, because their consumers never caught up")
+    if _audit_start(history, "tasks") == -inf:
+        gaps.append("the results of the tasks that hadn't finished")
+    return gaps
+
+
+def _audit_start(history: Sequence[Operation], subject: str) -> float:
+    """Return when a successful audit began, or -inf if there is none."""
+    for operation in history:
+        is_audit = operation.kind == "audit" and operation.key.startswith(f"{subject}/")
+        if is_audit and operation.outcome == "ok":
+            return operation.begun
+    return -inf
 
 
 # KV store and config.
 
 
-def _registers(operations: list[Operation]) -> Iterator[Anomaly]:
+def _store_of(key: str) -> str:
+    """Return `store/GENERATION` for an in-memory key, and an empty string for any other."""
+    bucket, _, name = key.partition("/")
+    return f"store/{name.partition('.')[0]}" if bucket in IN_MEMORY else ""
+
+
+def _double_losses(history: Sequence[Operation]) -> dict[str, float]:
+    """Return, for each generation of the store, when it was no longer guaranteed to keep its keys.
+
+    That happens if two failure domains lose their replicas without a recovery in between. Apart
+    from outages the plan avoids it, so it takes a crash or a failed handover, which is reported.
+    """
+    double_losses: dict[str, float] = {}
+    first_losses: dict[str, Operation] = {}
+    for operation in sorted(history, key=lambda operation: operation.begun):
+        if operation.kind == "healthy":
+            first_losses.clear()
+        elif operation.kind == "loss":
+            first = first_losses.setdefault(operation.key, operation)
+            if first.value != operation.value:
+                # The harness notices a crash late, so only the first loss is surely early enough.
+                double_losses.setdefault(operation.key, first.begun)
+    return double_losses
+
+
+def _until(time: float, operations: list[Operation]) -> list[Operation]:
+    """Return the operations as they were known at a time."""
+    known = []
+    for operation in operations:
+        if (operation.ended or operation.begun) <= time:
+            known.append(operation)
+        elif operation.begun <= time:
+            known.append(
+                msgspec.structs.replace(operation, ended=None, outcome="unknown", error="")
+            )
+    return known
+
+
+def _registers(operations: list[Operation]) -> Iterator[Violation]:
     impossible = _impossible(operations)
     if impossible is None:
         return
     ended = impossible.ended or inf
     shown = _shrink([operation for operation in operations if operation.begun <= ended])
-    yield Anomaly(
+    yield Violation(
         "register", f"{impossible.key}: no order of operations explains {impossible.id}", shown
     )
 
@@ -108,7 +190,9 @@ def _step(operation: Operation, values: dict[int, str | None]) -> Step | None:
     Args:
         values: Maps each known version to its value.
     """
-    begun, ended, label = operation.begun, operation.ended or inf, operation.id
+    begun = operation.begun
+    ended = operation.ended or inf
+    label = operation.id
     if operation.error.startswith("ConflictError"):
         if operation.version not in values:
             return None
@@ -127,9 +211,9 @@ def _step(operation: Operation, values: dict[int, str | None]) -> Step | None:
 
 
 def _shrink(operations: list[Operation]) -> list[Operation]:
-    """Shrink a non-linearizable history to the operations that demonstrate the anomaly.
+    """Shrink a non-linearizable history to the operations that demonstrate the violation.
 
-    Two kinds of removal are safe because they cannot create an anomaly: a single read, and a write
+    Two kinds of removal are safe because they cannot create a violation: a single read, and a write
     together with all reads of its value. Conditional writes depend on earlier values, so only reads
     are removed from a history that contains any.
     """
@@ -153,7 +237,7 @@ def _shrink(operations: list[Operation]) -> list[Operation]:
     return operations
 
 
-def _versions(operations: list[Operation]) -> Iterator[Anomaly]:
+def _versions(operations: list[Operation]) -> Iterator[Violation]:
     known = [
         operation for operation in operations if operation.outcome == "ok" and operation.version
     ]
@@ -161,12 +245,12 @@ def _versions(operations: list[Operation]) -> Iterator[Anomaly]:
     for operation in known:
         other = first.setdefault(operation.version, operation)
         if other.value != operation.value:
-            yield Anomaly(
+            yield Violation(
                 "version", f"{operation.key}: one version has two values", [other, operation]
             )
             return
     if pair := _inversion(known, lambda operation: operation.version):
-        yield Anomaly("version", f"{pair[0].key}: the later version is lower", pair)
+        yield Violation("version", f"{pair[0].key}: the later version is lower", pair)
 
 
 def _inversion(
@@ -189,15 +273,17 @@ def _inversion(
 # Locks.
 
 
-def _shared_locks(operations: list[Operation]) -> Iterator[Anomaly]:
-    """Look for overlaps between the intervals in which owners were running and held the lock."""
-    granted = [
-        operation for operation in operations if operation.token and operation.ended is not None
-    ]
+def _shared_locks(operations: list[Operation]) -> Iterator[Violation]:
+    """Look for an owner that still held the lock when a later grant had been made.
+
+    The tokens give the order of the grants. Their end times don't, because a process may be
+    suspended between receiving a grant and reading the clock.
+    """
+    granted = [each for each in operations if each.token and each.ended is not None]
     owner: Operation | None = None
-    for operation in sorted(granted, key=lambda operation: operation.ended or inf):
+    for operation in sorted(granted, key=lambda operation: operation.token):
         if owner is not None and (operation.ended or inf) < owner.held_until:
-            yield Anomaly(
+            yield Violation(
                 "exclusion", f"{operation.key}: two owners at the same time", [owner, operation]
             )
             return
@@ -205,21 +291,21 @@ def _shared_locks(operations: list[Operation]) -> Iterator[Anomaly]:
             owner = operation
 
 
-def _tokens(grants: list[Operation]) -> Iterator[Anomaly]:
+def _tokens(grants: list[Operation]) -> Iterator[Violation]:
     first: dict[int, Operation] = {}
     for operation in grants:
         other = first.setdefault(operation.token, operation)
         if other is not operation:
-            yield Anomaly("token", "two grants with one fencing token", [other, operation])
+            yield Violation("token", "two grants with one fencing token", [other, operation])
             return
     if pair := _inversion(grants, lambda operation: operation.token):
-        yield Anomaly("token", "the later grant has the lower fencing token", pair)
+        yield Violation("token", "the later grant has the lower fencing token", pair)
 
 
 # Calls.
 
 
-def _wrong_calls(operations: list[Operation]) -> Iterator[Anomaly]:
+def _wrong_calls(operations: list[Operation]) -> Iterator[Violation]:
     """Compare the outcome that the caller saw with the number of handler invocations."""
     begun = sum(operation.kind == "handle" for operation in operations)
     for call in operations:
@@ -233,59 +319,119 @@ def _wrong_calls(operations: list[Operation]) -> Iterator[Anomaly]:
         elif call.outcome == "ok" and not (begun and call.value == call.key):
             detail = "the caller got the result of another call"
         if detail:
-            yield Anomaly("call", f"{call.key}: {detail}", operations)
+            yield Violation("call", f"{call.key}: {detail}", operations)
 
 
 # Events.
 
 
-def _wrong_events(operations: list[Operation]) -> Iterator[Anomaly]:
+def _wrong_events(
+    operations: list[Operation], retention_audit: float, consumer_audit: float
+) -> Iterator[Violation]:
+    """Check one event. An audit proves something only about the events acknowledged before it."""
     [publish] = [operation for operation in operations if operation.kind == "publish"]
     kinds = {operation.kind for operation in operations}
+    acknowledged = (publish.ended or inf) if publish.outcome == "ok" else inf
     detail = ""
-    if publish.outcome == "ok" and "audit" not in kinds:
+    if acknowledged < retention_audit and "retained" not in kinds:
         detail = "the event was acknowledged, but is no longer retained"
-    elif publish.outcome == "ok" and "handle" not in kinds:
-        detail = "the event was acknowledged, but never handled"
+    elif acknowledged < consumer_audit and "handle" not in kinds:
+        detail = "the consumer group has moved past the event without handling it"
     elif publish.outcome == "nothing" and len(kinds) > 1:
         detail = "the event was stored, but the publisher got UnavailableError"
     if detail:
-        yield Anomaly("event", f"{publish.key}: {detail}", operations)
+        yield Violation("event", f"{publish.key}: {detail}", operations)
 
 
-# All operations.
+# Tasks.
 
 
-def _deadlines(history: Sequence[Operation]) -> Iterator[Anomaly]:
-    last: dict[str, float] = {}
-    """When each process was last seen running."""
-    for operation in history:
-        last[_process(operation)] = max(
-            last.get(_process(operation), 0.0), operation.ended or operation.begun
-        )
-    for operation in history:
-        if (
-            operation.timeout
-            and operation.ended is not None
-            and operation.ran > operation.timeout + GRACE
-        ):
-            late = operation.ran - operation.timeout
-            yield Anomaly(
-                "deadline", f"{operation.key}: ended {late:.1f} s after its deadline", [operation]
-            )
-        elif (
-            operation.timeout
-            and operation.ended is None
-            and last[_process(operation)] > operation.begun + operation.timeout + HUNG_AFTER
-        ):
-            yield Anomaly("deadline", f"{operation.key}: never ended", [operation])
+def _wrong_tasks(operations: list[Operation]) -> Iterator[Violation]:
+    if detail := _task_problem(operations):
+        yield Violation("task", f"{operations[0].key}: {detail}", operations)
+
+
+def _task_problem(operations: list[Operation]) -> str:
+    enqueues = [each for each in operations if each.kind == "enqueue"]
+    runs = {each.id: each for each in operations if each.kind == "handle"}
+    results = [each for each in operations if each.kind == "result"]
+
+    if runs and all(enqueue.outcome == "nothing" for enqueue in enqueues):
+        return "the task ran, but its producer got UnavailableError"
+    if sum(enqueue.created for enqueue in enqueues) > 1:
+        return "one ID created two tasks"
+
+    acknowledged = min(
+        (each.ended or inf for each in enqueues if each.outcome == "ok"), default=inf
+    )
+    if any(is_final_failure(result) and result.begun > acknowledged for result in results):
+        return "the task was acknowledged, but has been forgotten or given up"
+
+    # A task returns the ID of its run.
+    values = {result.value for result in results if result.outcome == "ok"}
+    if not values:
+        return ""
+    if len(values) > 1:
+        return "the task has two results"
+    success = runs.get(values.pop() or "")
+    if success is None:
+        return "the result doesn't come from a run of this task"
+    # An earlier attempt may well start later, if its worker was suspended or cut off.
+    if any(run is not success and run.attempt >= success.attempt for run in runs.values()):
+        return "the task ran again after its success was recorded"
+    return ""
+
+
+def is_final_failure(operation: Operation) -> bool:
+    """Return whether an operation found that a task is unknown, or has ended without a result."""
+    is_final = operation.error.startswith(("RejectedError", "RemoteError"))
+    return operation.kind == "result" and is_final
+
+
+# Liveness.
+
+
+def check_liveness(history: Sequence[Operation]) -> list[Violation]:
+    """Return the liveness violations in a history, with similar ones combined."""
+    steps = [each for each in history if each.kind in ("recover", "audit") and each.ended]
+    failed = [step for step in steps if step.outcome != "ok"]
+    slow = [
+        step
+        for step in steps
+        if step.outcome == "ok" and (step.ended or inf) - step.begun > step.timeout
+    ]
+    crashes = [each for each in history if each.kind == "crash"]
+
+    timed = [each for each in history if each.timeout and each.kind not in ("recover", "audit")]
+    late = [each for each in timed if each.ran > each.timeout + GRACE]
+
+    candidates = [
+        Violation("exit", "workers that exited on their own, or didn't stop cleanly", crashes),
+        Violation("recovery", "steps that failed", failed),
+        Violation("recovery", "steps that succeeded, but took too long", slow),
+        Violation("deadline", "operations that ended well after their deadline", late),
+        Violation("deadline", "operations that never ended", _hung(timed)),
+    ]
+    return [
+        Violation(each.rule, f"{each.detail}: {len(each.operations)}", each.operations)
+        for each in candidates
+        if each.operations
+    ]
+
+
+def _hung(operations: Sequence[Operation]) -> list[Operation]:
+    """Return the unfinished operations whose process went on to start others much later."""
+    last_start: defaultdict[str, float] = defaultdict(float)
+    for operation in operations:
+        process = _process(operation)
+        last_start[process] = max(last_start[process], operation.begun)
+    return [
+        operation
+        for operation in operations
+        if operation.ended is None and operation.error != CANCELLED
+        if last_start[_process(operation)] > operation.begun + operation.timeout + HUNG_AFTER
+    ]
 
 
 def _process(operation: Operation) -> str:
     return operation.id.rpartition(".")[0]
-
-
-def _failures(history: Sequence[Operation]) -> Iterator[Anomaly]:
-    for operation in history:
-        if operation.kind == "crash" or (operation.kind == "recover" and operation.outcome != "ok"):
-            yield Anomaly("recovery", f"{operation.key}: {operation.error}", [operation])

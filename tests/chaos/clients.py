@@ -9,6 +9,7 @@
 | `lock/…` | locks with short leases, sometimes held longer than the lease |
 | `call/…` | one call each, to any node |
 | `publish/…` | one durable event each, handled by one consumer group on all nodes |
+| `task/…` | one task each, `async def` or `def`, sometimes failing at first or enqueued twice |
 
 Some KV keys stay in use for the entire run, to detect data loss across many faults. The hot keys
 are few, so that clients conflict often, and change every `PERIOD` to keep their histories short.
@@ -16,9 +17,10 @@ are few, so that clients conflict often, and change every `PERIOD` to keep their
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
+from pathlib import Path
 from random import Random
 from time import monotonic
 
@@ -26,10 +28,19 @@ import anyio
 
 import microos
 from microos._base.limits import SEGMENT_BYTES
-from microos.errors import LeaseLostError, MicroosError, UnavailableError, UncertainError
+from microos.errors import (
+    LeaseLostError,
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
 from microos.kv._bucket import Bucket
 from microos.sync._lock import Lease
+from tests.chaos.checkers import is_final_failure
 from tests.chaos.history import STALL, Operation, Recorder
+from tests.chaos.service import GROUP, TOPIC, in_child, in_loop
 
 BULK = 200_000
 """Size in bytes of the documents used to fill the Raft log."""
@@ -44,17 +55,28 @@ DOCUMENTS = ("one", "other", "shared.left", "shared.right")
 
 LOCKS = 3
 
-TOPIC = "work.requested"
-
 THINK = 0.1
-"""Mean think time of a client, in seconds."""
+"""Mean think time of a client on an idle machine, in seconds."""
+
+THINK_MAX = 10.0
+
+CPU_WAIT_MAX = 0.3
+"""The fraction of the time that a worker may wait for a CPU before its clients slow down."""
 
 STEP = 0.02
-"""Poll interval for a held lock, in seconds.
+"""Poll interval for a held lock, in seconds."""
 
-This must be less than half of the fixed part of `DerivedTimeouts.lease`, the safety margin by
-which an owner stops ahead of its lease expiry.
-"""
+CANCELLATION_TURNS = 10
+"""The turns of the node's event loop within which a lost lease must cancel its block."""
+
+KEY_TTL = 3600.0
+"""The TTL of some hot keys: far longer than they are in use, but shorter than a clock step."""
+
+LOCK_WAIT = 30.0
+"""How long a recovery waits for a lock at a time. A retry loses its place in the queue."""
+
+CHECK_CONCURRENCY = 6
+"""How many operations a recovery or the audit adds to each node's workload at a time."""
 
 LONG_TIMEOUT = 5.0
 TIMEOUTS = (0.5, 2.0, LONG_TIMEOUT)
@@ -63,30 +85,10 @@ TTLS = (2.0, 3.0, 5.0)
 Known = tuple[str | None, int]
 """The value and version of a key, as last read or written by a client."""
 
+TaskFunction = Callable[[float, int], object]
+
 ONCE = microos.remote("work.once", returns=str)
 REPEATABLE = microos.remote("work.repeatable", returns=str, idempotent=True)
-
-
-def work(recorder: Recorder) -> microos.Service:
-    """Return the service that every node hosts. Its handlers record each invocation."""
-    service = microos.Service("work")
-
-    @service.rpc
-    async def once(key: str, seconds: float) -> str:
-        recorder.record("handle", key)
-        await anyio.sleep(seconds)
-        return key
-
-    @service.rpc(idempotent=True)
-    async def repeatable(key: str, seconds: float) -> str:
-        return await once(key, seconds)
-
-    @service.on(TOPIC, group="work", durable=True)
-    async def consume(key: str) -> None:
-        await anyio.sleep(STEP)
-        recorder.record("handle", key)
-
-    return service
 
 
 class Clients:
@@ -109,6 +111,7 @@ class Clients:
         }
         self._topic = node.events.topic(TOPIC, str)
         self._known: dict[str, Known] = {}
+        self._think = THINK_MAX / 4  # Start slowly, while other nodes are starting too.
         self._is_stopping = False
         self._has_stopped = anyio.Event()
 
@@ -119,6 +122,7 @@ class Clients:
                 nursery.start_soon(self._repeat, do)
             for do in (self._use_lock, self._use_lock, self._use_call, self._use_events):
                 nursery.start_soon(self._repeat, do)
+            nursery.start_soon(self._repeat, self._use_tasks)
         self._has_stopped.set()
 
     async def watch_clock(self) -> None:
@@ -127,10 +131,25 @@ class Clients:
             self._recorder.running_time()
             await anyio.sleep(STALL / 2)
 
+    async def adapt_load(self) -> None:
+        """Adapt the think time to the CPU that is available.
+
+        A fixed load overwhelms a busy machine, and a run that only times out tests little.
+        Failed operations aren't the signal, because the load must continue during faults.
+        """
+        while True:
+            before = _cpu_wait()
+            await anyio.sleep(1.0)
+            if _cpu_wait() - before > CPU_WAIT_MAX:
+                self._think = min(THINK_MAX, self._think * 1.5)
+            else:
+                self._think = max(THINK, self._think / 1.5)
+
     async def _repeat(self, do: Callable[[], Awaitable[object]]) -> None:
         while not self._is_stopping:
-            await anyio.sleep(self._random.expovariate(1.0 / THINK))
-            await do()
+            await anyio.sleep(self._random.uniform(0.0, 2 * self._think))
+            if not self._is_stopping:
+                await do()
 
     async def stop(self) -> None:
         """Stop issuing operations and wait for those in flight."""
@@ -140,15 +159,18 @@ class Clients:
     # Random choice of the next operation.
 
     async def _use_plain(self) -> None:
-        key, timeout = self._key("plain"), self._random.choice(TIMEOUTS)
-        do = self._random.choices((self.get, self.put, self.delete), (5, 4, 1))[0]
+        key = self._key("plain")
+        timeout = self._random.choice(TIMEOUTS)
+        is_hot = key not in self.long_lived_keys("plain")
+        expiring_put = partial(self.put, ttl=KEY_TTL if is_hot else None)
+        choices: list[Callable[[str, float], Awaitable[Operation]]]
+        choices = [self.get, self.put, expiring_put, self.delete]
+        [do] = self._random.choices(choices, (5, 2, 2, 1))
         await do(key, timeout)
 
     async def _use_atomic(self) -> None:
-        key, timeout = (
-            self._key(self._random.choice([*self._buckets])),
-            self._random.choice(TIMEOUTS),
-        )
+        key = self._key(self._random.choice([*self._buckets]))
+        timeout = self._random.choice(TIMEOUTS)
         known = self._known.pop(key, None)
         if known is None or self._random.random() < 0.3:
             await self.read(key, timeout)
@@ -159,7 +181,8 @@ class Clients:
 
     async def _use_config(self) -> None:
         key = f"config/{self._random.choice(DOCUMENTS)}"
-        timeout, known = self._random.choice(TIMEOUTS), self._known.pop(key, None)
+        timeout = self._random.choice(TIMEOUTS)
+        known = self._known.pop(key, None)
         dice = self._random.random()
         if known is None or dice < 0.2:
             await self.read_config(key, timeout)
@@ -182,10 +205,20 @@ class Clients:
         await self.call(seconds, idempotent=self._random.random() < 0.5, timeout=timeout)
 
     async def _use_events(self) -> None:
-        timeout = self._random.choice(TIMEOUTS)
-        with self._recorder.attempt("publish", timeout=timeout) as operation:
-            partition_key = str(self._random.randrange(HOT_KEYS))
-            await self._topic.publish(operation.key, key=partition_key, timeout=timeout)
+        await self.publish(self._random.choice(TIMEOUTS))
+
+    async def _use_tasks(self) -> None:
+        enqueue = partial(
+            self.enqueue,
+            self._random.choice((in_loop, in_child)),
+            seconds=self._random.choice((0.0, 0.0, 0.3, 2.0)),
+            failures=self._random.choice((0, 0, 0, 1)),
+        )
+        first = await enqueue(timeout=self._random.choice(TIMEOUTS))
+        if first.outcome == "ok":
+            await self.result(first.key, self._random.choice(TIMEOUTS))
+        if first.outcome == "unknown" or self._random.random() < 0.2:
+            await enqueue(key=first.key, timeout=self._random.choice(TIMEOUTS))
 
     def _key(self, bucket: str) -> str:
         if self._random.random() < 0.25:
@@ -205,49 +238,75 @@ class Clients:
 
     # After the faults.
 
-    async def check(self, share: int, shares: int, deadline: float) -> list[Operation]:
-        """Retry every kind of operation until it succeeds, and return those that miss the deadline.
+    async def check(self, share: int, shares: int, deadline: float) -> None:
+        """Retry every kind of operation until it succeeds.
 
         Args:
-            share: This node reads all keys, but writes only keys `share`, `share + shares`, …
+            share: This node checks the long-lived keys `share`, `share + shares` and so on.
+
+        Raises:
+            UnavailableError: If an operation still fails at the deadline.
         """
         todo: list[Callable[[], Awaitable[Operation]]] = []
-        plain = self.long_lived_keys("plain")
-        atomic = [key for bucket in self._buckets for key in self.long_lived_keys(bucket)]
-        todo += [partial(self.get, key, LONG_TIMEOUT) for key in plain]
-        todo += [partial(self.put, key, LONG_TIMEOUT) for key in plain[share::shares]]
-        todo += [partial(self.read, key, LONG_TIMEOUT) for key in atomic]
-        todo += [partial(self.update, key, LONG_TIMEOUT) for key in atomic[share::shares]]
-        todo += [partial(self.lock, f"lock/{n}", 0.0, ttl=3.0, wait=10.0) for n in range(LOCKS)]
+        todo += [partial(self._run_task, function, deadline) for function in (in_loop, in_child)]
+        todo += [partial(self.lock, f"lock/{share % LOCKS}", 0.0, ttl=5.0, wait=LOCK_WAIT)]
+        for key in self.long_lived_keys("plain")[share::shares]:
+            todo += [partial(self._get_and_put, key)]
+        for bucket in self._buckets:
+            keys = self.long_lived_keys(bucket)[share::shares]
+            todo += [partial(self.update, key, LONG_TIMEOUT) for key in keys]
         todo += [partial(self.set_config, f"config/{n}", None, LONG_TIMEOUT) for n in DOCUMENTS]
-        todo += [
-            partial(self.call, 0.0, idempotent=False, timeout=LONG_TIMEOUT) for _ in range(shares)
-        ]
-        failed: list[Operation] = []
+        todo += [partial(self.call, 0.0, idempotent=False, timeout=LONG_TIMEOUT)] * shares
+        todo += [partial(self.publish, LONG_TIMEOUT)]
+        await _all_succeed(todo, deadline)
 
-        async def repeat_until_ok(do: Callable[[], Awaitable[Operation]]) -> None:
-            while (operation := await do()).outcome != "ok":
-                if monotonic() > deadline:
-                    failed.append(operation)
-                    return
-                await anyio.sleep(THINK)
+    async def _get_and_put(self, key: str) -> Operation:
+        """Read a key before writing it, because the write would hide that it was lost."""
+        get = await self.get(key, LONG_TIMEOUT)
+        if get.outcome != "ok":
+            return get
+        return await self.put(key, LONG_TIMEOUT)
 
-        async with anyio.create_task_group() as nursery:
-            for do in todo:
-                nursery.start_soon(repeat_until_ok, do)
-        return failed
+    async def _run_task(self, function: TaskFunction, deadline: float) -> Operation:
+        enqueue = await self.enqueue(function, seconds=0.0, failures=0, timeout=LONG_TIMEOUT)
+        if enqueue.outcome != "ok":
+            return enqueue
+        return await _retry(partial(self.result, enqueue.key, LONG_TIMEOUT), deadline)
 
-    async def audit(self) -> None:
+    async def audit_events(self, deadline: float) -> None:
         """Record every event that the cluster still retains."""
+        # A search may lag behind the log, but once it has returned a new event, it has passed all
+        # those that were acknowledged earlier.
+        marker = await _retry(partial(self.publish, LONG_TIMEOUT), deadline)
+        if marker.outcome != "ok":
+            raise UnavailableError(f"can't publish: {marker.error}")
         position = 0
-        while events := await self._node.events.search(TOPIC, after=position, limit=1000):
-            for event in events:
-                self._recorder.record("audit", event.value)
-            position = events[-1].position
+        while monotonic() < deadline:
+            with suppress(UnavailableError):
+                for event in await self._node.events.search(TOPIC, after=position, limit=1000):
+                    self._recorder.record("retained", event.value)
+                    position = event.position
+                    if event.value == marker.key:
+                        return
+            await anyio.sleep(THINK)
+        raise UnavailableError(f"the search hasn't reached the last event, {marker.key}")
 
-    async def lag(self) -> int:
-        """Return the lag of the consumer group, in events."""
-        return sum(group.lag for group in await self._node.events.groups())
+    async def wait_for_consumers(self, deadline: float) -> None:
+        """Wait until the consumer group has committed the offsets of all events."""
+        lags = []
+        while monotonic() < deadline:
+            with suppress(UnavailableError):
+                groups = await self._node.events.groups()
+                lags = [group.lag for group in groups if group.name == GROUP]
+                if lags == [0]:
+                    return
+            await anyio.sleep(THINK)
+        raise UnavailableError(f"the consumer group's lag is still {lags or 'unknown'}")
+
+    async def audit_tasks(self, keys: Sequence[str], deadline: float) -> None:
+        """Wait until the tasks have finished, and record their results."""
+        todo = [partial(self.result, key, LONG_TIMEOUT) for key in keys]
+        await _all_succeed(todo, deadline)
 
     # Unconditional store operations.
 
@@ -256,19 +315,22 @@ class Clients:
             operation.value = await self._plain.get(key, timeout=timeout)
         return operation
 
-    async def put(self, key: str, timeout: float) -> Operation:
+    async def put(self, key: str, timeout: float, ttl: float | None = None) -> Operation:
         """Write a value. If the outcome is unknown, sometimes retry with the same version."""
         with self._recorder.attempt("put", key, timeout=2 * timeout) as operation:
             try:
-                operation.version = await self._plain.put(key, operation.id, timeout=timeout)
+                operation.version = await self._plain.put(
+                    key, operation.id, ttl=ttl, timeout=timeout
+                )
             except UncertainError as error:
                 if self._random.random() < 0.5:
                     raise
                 version = error.facts["version"]
                 assert isinstance(version, int)
-                with suppress(UnavailableError):  # The first attempt may still take effect.
+                # However the retry fails, the first attempt may still take effect.
+                with suppress(UnavailableError, RejectedError):
                     operation.version = await self._plain.put(
-                        key, operation.id, version=version, timeout=timeout
+                        key, operation.id, ttl=ttl, version=version, timeout=timeout
                     )
                 if not operation.version:
                     raise
@@ -285,7 +347,8 @@ class Clients:
         with self._recorder.attempt("get", key, timeout=timeout) as operation:
             item = await self._bucket(key).read(key, timeout=timeout)
             if item is not None:
-                operation.value, operation.version = item.value, item.version
+                operation.value = item.value
+                operation.version = item.version
             self._known[key] = (operation.value, operation.version)
         return operation
 
@@ -321,7 +384,8 @@ class Clients:
     async def read_config(self, key: str, timeout: float) -> Operation:
         with self._recorder.attempt("get", key, timeout=timeout) as operation:
             state = await self._node.config.read_latest(_path(key), timeout=timeout)
-            operation.value, operation.version = state.value, state.version
+            operation.value = state.value
+            operation.version = state.version
             self._known[key] = (state.value, state.version)
         return operation
 
@@ -364,20 +428,26 @@ class Clients:
         return operation
 
     async def _hold(self, operation: Operation, lease: Lease, seconds: float) -> None:
-        """Record the last time at which this process was running and held the lock.
+        """Record the last time at which this process held the lock.
 
-        microos must cancel the block before the lease expires, so a running process counts as
-        holding the lock even if its lease is lost. A suspended process can't be cancelled in time,
-        so in that case losing the lease ends its ownership.
+        That is while the lease is valid, and also if microos fails to cancel the block afterward.
+        A process that is suspended or short of CPU can't be cancelled on time, so the allowance for
+        the cancellation is counted in turns of the node's event loop, rather than in seconds.
         """
         now = monotonic()
         until = now + seconds
+        turns = 0
         try:
             while now < until:
                 await anyio.sleep(STEP)
-                before, now = now, monotonic()
-                if now - before < 2 * STEP or not lease.lost:
+                # The clock comes first: a lease that is still valid was also valid at that time.
+                now = monotonic()
+                if not lease.lost or turns >= CANCELLATION_TURNS:
                     operation.held_until = now
+                else:
+                    with suppress(NoQuorumError):
+                        await self._node.wait_ready(0.0)  # A round trip to the node's thread.
+                    turns += 1
         finally:
             self._recorder.write(operation)
 
@@ -390,6 +460,73 @@ class Clients:
                 endpoint, operation.key, seconds, timeout=timeout
             )
         return operation
+
+    # Events and tasks.
+
+    async def publish(self, timeout: float) -> Operation:
+        with self._recorder.attempt("publish", timeout=timeout) as operation:
+            partition_key = str(self._random.randrange(HOT_KEYS))
+            await self._topic.publish(operation.key, key=partition_key, timeout=timeout)
+        return operation
+
+    async def enqueue(
+        self,
+        function: TaskFunction,
+        *,
+        key: str = "",
+        seconds: float,
+        failures: int,
+        timeout: float,
+    ) -> Operation:
+        """Enqueue a task whose ID is `key`, or a new key by default."""
+        key = key or f"task/{self._recorder.next_id()}"
+        with self._recorder.attempt("enqueue", key, timeout=timeout) as operation:
+            enqueuer = self._node.tasks.with_options(id=key, timeout=timeout)
+            handle = await enqueuer.enqueue(function, seconds, failures)
+            operation.created = handle.created
+        return operation
+
+    async def result(self, key: str, timeout: float) -> Operation:
+        with self._recorder.attempt("result", key, timeout=timeout) as operation:
+            operation.value = await self._node.tasks.get(key).result(timeout=timeout)
+        return operation
+
+
+async def _retry(do: Callable[[], Awaitable[Operation]], deadline: float) -> Operation:
+    """Repeat an operation until it succeeds or never will, and return the last attempt."""
+    while True:
+        operation = await do()
+        if operation.outcome == "ok" or is_final_failure(operation) or monotonic() > deadline:
+            return operation
+        await anyio.sleep(THINK)
+
+
+async def _all_succeed(todo: Sequence[Callable[[], Awaitable[Operation]]], deadline: float) -> None:
+    """Retry operations concurrently, and raise `UnavailableError` if some still fail."""
+    remaining = iter(todo)
+    failed: list[Operation] = []
+
+    async def work() -> None:
+        for do in remaining:
+            operation = await _retry(do, deadline)
+            if operation.outcome != "ok":
+                failed.append(operation)
+
+    async with anyio.create_task_group() as nursery:
+        for _ in range(CHECK_CONCURRENCY):
+            nursery.start_soon(work)
+    if failed:
+        examples = "; ".join(f"{each.kind} {each.key}: {each.error}" for each in failed[:3])
+        raise UnavailableError(f"{len(failed)} of {len(todo)} operations fail, such as {examples}")
+
+
+def _cpu_wait() -> float:
+    """Return the seconds that this process's threads have spent waiting for a CPU."""
+    nanoseconds = 0
+    for path in Path("/proc/self/task").glob("*/schedstat"):
+        with suppress(OSError):  # The thread may have exited.
+            nanoseconds += int(path.read_text().split()[1])
+    return nanoseconds / 1e9
 
 
 def _path(key: str) -> str:

@@ -1,294 +1,232 @@
-"""Five members and two clients, each with its own network namespace and a small in-memory disk.
+"""Injects faults into a cluster, waits for it to recover, and audits it at the end.
 
-All of this is created inside the namespaces of `isolation.py` and disappears with them. A fault is
-a context manager and lasts while its block runs.
+A fault is a context manager, and lasts while its block runs. The guarantees cover one failure at a
+time, so a recovery that is merely slow is waited for, and after one that fails, no fault begins and
+no disk is wiped. Otherwise the harness itself would destroy data, and blame microos for it.
 """
 
 from __future__ import annotations
 
-import os
-import shutil
 import signal
-import subprocess
-import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
-from pathlib import Path
-from tempfile import NamedTemporaryFile
 from time import monotonic
 
-import msgspec
 import trio
 
-from microos._security.keyring import format_key
 from microos.errors import UnavailableError
 from tests.chaos.bridge import Bridge
-from tests.chaos.history import Recorder
-from tests.chaos.plan import MEMBERS, NODES, Fault
-from tests.chaos.worker import WorkerConfig
+from tests.chaos.history import Kind, read_history
+from tests.chaos.machine import Machine, Run, Worker
+from tests.chaos.plan import Fault
+from tests.chaos.worker import Command
 
 RECOVERY = 30.0
-"""Seconds after the faults end by which all operations must work again."""
+"""Seconds after the faults end by which all operations should work again."""
 
 REPLACEMENT = 60.0
-"""Additional seconds allowed for replacing lost replicas and voters."""
+"""Seconds within which lost replicas and voters should then be replaced."""
 
-STOPPING = 60.0
-"""Seconds allowed for a graceful shutdown."""
+PATIENCE = 180.0
+"""Seconds after which a step of a recovery or of the audit has failed, rather than being slow."""
 
-DISK = "64m"
+RESPONSE_MARGIN = 40.0
+"""Seconds beyond `PATIENCE` in which a worker can finish its last attempts and say what failed."""
+
+PAUSE = 2.0
+"""Fault-free seconds before each round."""
 
 LOSS = 20
 """Percentage of packets that the `loss` fault drops."""
 
-ROOT = Path(__file__).parents[2]
-
-SETTINGS = {"cluster": "chaos", "raft": {"dead_after": 10.0}}
-
-
-class Machine:
-    """A node and its disk, which survives restarts."""
-
-    def __init__(self, cluster: Cluster, number: int) -> None:
-        self.number = number
-        self._cluster = cluster
-        self._starts = 0
-        self._process: trio.Process | None = None
-        self._disk = Path(f"/run/disks/n{number}")
-        self._disk.mkdir(parents=True)
-        cluster.bridge.run(f"mount -t tmpfs -o size={DISK} tmpfs {self._disk}")
-
-    async def start(self) -> None:
-        """Start the node with whatever data is on its disk."""
-        cluster = self._cluster
-        self._starts += 1
-        settings: dict[str, object] = {
-            **SETTINGS,
-            "name": f"n{self.number}",
-            "bind": f"{host(self.number)}:7946",
-            "seeds": [f"{host(node)}:7946" for node in range(MEMBERS)],
-            "secret": cluster.secret,
-        }
-        if self.number < MEMBERS:
-            settings["data_dir"] = str(self._disk / "data")
-        else:
-            settings["client"] = True
-        start = WorkerConfig(
-            number=self.number,
-            nodes=NODES,
-            starts=self._starts,
-            backend="trio" if self.number < MEMBERS // 2 else "asyncio",
-            store=cluster.store,
-            seed=cluster.seed,
-            history=str(cluster.history),
-            settings=settings,
-        )
-        command = [sys.executable, "-m", "tests.chaos.worker", msgspec.json.encode(start).decode()]
-        with cluster.log_of(self.number).open("ab") as log:
-            self._process = await trio.lowlevel.open_process(
-                ["nsenter", f"--net=/run/netns/n{self.number}", *command],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                cwd=ROOT,
-            )
-        cluster.nursery.start_soon(self._watch, self._process)
-
-    async def _watch(self, process: trio.Process) -> None:
-        """Record a crash if the process exits unexpectedly."""
-        code = await process.wait()
-        if process is self._process:
-            error = f"exit status {code}; see {self._cluster.log_of(self.number)}"
-            self._cluster.recorder.record("crash", f"cluster/n{self.number}", error=error)
-
-    async def end(self, number: signal.Signals, *, must_succeed: bool = False) -> None:
-        """Send a signal and wait for the process to exit, with status 0 if `must_succeed`."""
-        process, self._process = self._process, None
-        if process is None:
-            return
-        process.send_signal(number)
-        with trio.move_on_after(STOPPING):
-            await process.wait()
-        if process.returncode is None:
-            error = f"still running {STOPPING:g} s after {number.name}"
-            self._cluster.recorder.record("crash", f"cluster/n{self.number}", error=error)
-            process.kill()
-            await process.wait()
-        elif must_succeed and process.returncode:
-            error = f"exit status {process.returncode} after {number.name}"
-            self._cluster.recorder.record("crash", f"cluster/n{self.number}", error=error)
-
-    def signal(self, number: signal.Signals) -> None:
-        if self._process is not None:
-            self._process.send_signal(number)
-
-    def lose_data(self) -> None:
-        shutil.rmtree(self._disk / "data", ignore_errors=True)  # Clients have none.
-
-    @contextmanager
-    def full_disk(self) -> Iterator[None]:
-        """Fill the disk while the block runs."""
-        with NamedTemporaryFile(dir=self._disk, buffering=0) as ballast:
-            for size in (1 << 20, 1 << 12):
-                with suppress(OSError):
-                    while ballast.write(bytes(size)) == size:
-                        pass
-            yield
-
-    async def send(self, *words: object) -> bool:
-        """Send a line to the worker, and return False if that failed."""
-        if self._process is None or self._process.stdin is None:
-            return False
-        try:
-            await self._process.stdin.send_all(" ".join(map(str, words)).encode() + b"\n")
-        except trio.BrokenResourceError:
-            return False
-        return True
-
-    async def request(self, *words: object) -> str:
-        """Send a line to the worker and return its response."""
-        process = self._process
-        if process is None or process.stdout is None or not await self.send(*words):
-            return "the node is not running"
-        response = b""
-        while not response.endswith(b"\n"):
-            more = await process.stdout.receive_some()
-            if not more:
-                return "the node exited without responding"
-            response += more
-        return response.decode().strip()
-
 
 class Cluster:
-    """The machines under test.
+    """The machines under test."""
 
-    Args:
-        folder: Directory for the history and the logs.
-        nursery: Runs the tasks that monitor the processes.
-    """
+    def __init__(self, run: Run, bridge: Bridge, machines: Sequence[Machine]) -> None:
+        self._run = run
+        self._bridge = bridge
+        self._machines = machines
+        self._workers = _workers_of(machines)
 
-    def __init__(self, folder: Path, recorder: Recorder, seed: int, nursery: trio.Nursery) -> None:
-        self.seed = seed
-        self.nursery = nursery
-        self.history = folder / "history.jsonl"
-        self.recorder = recorder
-        self.secret = format_key(os.urandom(32))
-        self.store = 1
-        self._folder = folder
-        self.bridge = Bridge(prefix=())
-        for node in range(NODES):
-            self.bridge.attach(f"n{node}", f"{host(node)}/24")
-        self._machines = [Machine(self, number) for number in range(NODES)]
+    async def exercise(self, rounds: Iterable[Sequence[Fault]], seconds: float) -> None:
+        """Start the cluster, inject rounds of faults for some seconds, and audit the result."""
+        await _start(self._machines)
+        await self._require("recover", self._workers, "ready", REPLACEMENT)
+        await self._recover()
+        start = trio.current_time()
+        for faults in rounds:
+            await trio.sleep(PAUSE)
+            elapsed = trio.current_time() - start
+            if self._run.has_failed:
+                print("the cluster has failed to recover, so no more faults follow", flush=True)
+                break
+            if elapsed > seconds:
+                break
+            print(f"{elapsed:6.1f} s  {', '.join(map(str, faults))}", flush=True)
+            async with trio.open_nursery() as nursery:
+                for fault in faults:
+                    nursery.start_soon(self._inject, fault)
+            await self._recover()
+        await self._audit()
+        await _end(self._workers, signal.SIGKILL)
 
-    def log_of(self, number: int) -> Path:
-        return self._folder / f"n{number}.log"
-
-    async def start(self, *nodes: int) -> None:
-        for node in nodes or range(NODES):
-            await self._machines[node].start()
-
-    async def end(self, number: signal.Signals, *nodes: int, must_succeed: bool = False) -> None:
-        """Signal several nodes concurrently and wait for them to exit."""
-        async with trio.open_nursery() as nursery:
-            for node in nodes:
-                end = partial(self._machines[node].end, must_succeed=must_succeed)
-                nursery.start_soon(end, number)
-
-    async def inject(self, fault: Fault) -> None:
+    async def _inject(self, fault: Fault) -> None:
         """Inject a fault, and undo it when its duration is over."""
         await trio.sleep(fault.after)
-        with self.recorder.attempt("fault", "faults", value=str(fault)):
+        if self._run.has_failed:
+            return
+        with self._run.recorder.attempt("fault", "faults", value=str(fault)):
             async with self._fault(fault):
                 await trio.sleep(fault.seconds)
 
     @asynccontextmanager
     async def _fault(self, fault: Fault) -> AsyncIterator[None]:
-        nodes = fault.nodes
-        others = [node for node in range(NODES) if node not in nodes]
-        machines = [self._machines[node] for node in nodes]
-        match fault.kind:
-            case "split":
-                with self.bridge.dropping(_between(nodes, others, both=True)):
-                    yield
-            case "deaf":
-                with self.bridge.dropping(_between(others, nodes)):
-                    yield
-            case "bridge":
-                with self.bridge.dropping(_between(nodes[1:], others, both=True)):
-                    yield
-            case "loss":
-                with self.bridge.dropping(f"numgen random mod 100 < {LOSS}"):
-                    yield
-            case "pause":
-                for machine in machines:
-                    machine.signal(signal.SIGSTOP)
-                yield
-                for machine in machines:
-                    machine.signal(signal.SIGCONT)
-            case "disk":
-                with ExitStack() as stack:
+        machines = [self._machines[number] for number in fault.machines]
+        others = [machine for machine in self._machines if machine not in machines]
+        with ExitStack() as stack:
+            match fault.kind:
+                case "split":
+                    stack.enter_context(self._bridge.dropping(_between(machines, others)))
+                case "deaf":
+                    stack.enter_context(self._bridge.dropping(_from_to(others, machines)))
+                case "bridge":
+                    stack.enter_context(self._bridge.dropping(_between(machines[1:], others)))
+                case "loss":
+                    stack.enter_context(self._bridge.dropping(f"numgen random mod 100 < {LOSS}"))
+                case "pause":
+                    for machine in machines:
+                        stack.enter_context(machine.paused())
+                case "clock":
+                    for machine in machines:
+                        stack.enter_context(machine.wrong_clock(fault.clock_step))
+                case "disk":
                     for machine in machines:
                         stack.enter_context(machine.full_disk())
                     # A node notices the full disk only when its log needs a new segment.
-                    await self._machines[others[0]].send("write")
+                    await others[0].workers[0].send("fill_log", monotonic())
+                case "rollout":
+                    await self._roll_out(machines)
+                case _:
+                    await self._terminate(fault.kind, machines)
                     yield
-            case "kill" | "replace" | "restart" | "outage":
-                await self.end(
-                    signal.SIGTERM if fault.kind == "restart" else signal.SIGKILL, *nodes
-                )
-                if fault.kind == "replace":
-                    machines[0].lose_data()
-                if fault.kind == "outage":
-                    self.store += 1
-                    # Keys include the store generation, so the clients must restart too.
-                    nodes = tuple(range(NODES))
-                    await self.end(signal.SIGKILL, *others)
-                yield
-                await self.start(*nodes)
-            case "rollout":
-                for machine in (*machines, *self._machines[MEMBERS:]):
-                    await machine.end(signal.SIGTERM, must_succeed=True)
-                    machine.lose_data()
-                    await machine.start()
-                    await self._require(machine, "ready")
-                yield
+                    await _start(machines)
+                    return
+            yield
+
+    async def _terminate(self, kind: str, machines: Sequence[Machine]) -> None:
+        workers = _workers_of(machines)
+        match kind:
+            case "kill":
+                await _end(workers, signal.SIGKILL)
+            case "replace":
+                await _end(workers, signal.SIGKILL)
+                machines[0].lose_data()
+            case "outage":
+                # Keys include the generation of the store, so the clients must restart too.
+                await _end(workers, signal.SIGKILL)
+                self._run.store += 1
+            case "restart":
+                await _end(workers, signal.SIGTERM)
             case "scale_in":
-                await self.end(signal.SIGTERM, *nodes, must_succeed=True)
-                yield
-                await self.start(*nodes)
+                await _end(workers, signal.SIGTERM, must_succeed=True)
+            case "kill_observer":
+                holder = machines[0].holder()
+                await next(each for each in workers if each is not holder).end(signal.SIGKILL)
+            case "kill_holder":
+                await machines[0].holder().end(signal.SIGKILL)
+            case "stop_holder":
+                await machines[0].holder().end(signal.SIGTERM)
             case _:
-                raise ValueError(f"unknown kind of fault: {fault.kind}")
+                raise ValueError(f"unknown kind of fault: {kind}")
 
-    async def recover(self) -> None:
-        """Wait until operations succeed and replicas are restored, and record the time taken."""
+    async def _roll_out(self, machines: Sequence[Machine]) -> None:
+        for machine in machines:
+            await _end(machine.workers, signal.SIGTERM, must_succeed=True)
+            if not self._run.topology.keeps_disks:
+                machine.lose_data()
+            await machine.start()
+            await self._require("recover", machine.workers, "ready", REPLACEMENT)
+            if self._run.has_failed:
+                return
+
+    async def _recover(self) -> None:
+        """Wait until operations succeed, and the cluster can survive the next fault."""
+        members = _workers_of([machine for machine in self._machines if machine.is_member])
+        if not self._run.has_failed:
+            await self._require("recover", self._workers, "operations", RECOVERY)
+        if not self._run.has_failed:
+            await self._require("recover", members, "redundancy", REPLACEMENT)
+        if not self._run.has_failed:
+            self._run.recorder.record("healthy", "cluster")
+
+    async def _audit(self) -> None:
+        """Stop the workload, and record what has become of its events and tasks."""
+        await _start(self._machines)  # After a failure, the audit may still find lost data.
+        await self._require("audit", self._workers, "stop", REPLACEMENT)
+        task_ids = {
+            operation.key: None
+            for operation in read_history(self._run.history)
+            if operation.kind == "enqueue" and operation.outcome == "ok"
+        }
+        auditors = self._workers[:1]
+        await self._require("audit", auditors, "events", RECOVERY)
+        await self._require("audit", auditors, "consumers", RECOVERY)
+        await self._require("audit", auditors, "tasks", REPLACEMENT, list(task_ids))
+
+    async def _require(
+        self,
+        kind: Kind,
+        workers: Sequence[Worker],
+        command: Command,
+        limit: float,
+        task_ids: Sequence[str] = (),
+    ) -> None:
+        """Run a command on several workers, and record whether it succeeded within `limit`."""
+
+        async def require(worker: Worker) -> None:
+            key = f"{command}/{worker.name}"
+            with self._run.recorder.attempt(kind, key, timeout=limit):
+                problem = "the worker didn't respond"
+                with trio.move_on_after(PATIENCE + RESPONSE_MARGIN):
+                    problem = await worker.request(command, monotonic() + PATIENCE, task_ids)
+                if problem:
+                    self._run.has_failed = True
+                    raise UnavailableError(problem)
+
         async with trio.open_nursery() as nursery:
-            for machine in self._machines:
-                nursery.start_soon(self._require, machine, "check")
-
-    async def audit(self) -> None:
-        """Stop the workload, wait for the consumers to catch up, and record the retained events."""
-        for machine in self._machines:
-            await self._require(machine, "stop")
-        await self._require(self._machines[-1], "audit")
-
-    async def _require(self, machine: Machine, command: str) -> None:
-        """Run a command of `worker.py`, and record whether it succeeded in time."""
-        with self.recorder.attempt("recover", f"cluster/n{machine.number}"):
-            problem = "no response"
-            with trio.move_on_after(RECOVERY + REPLACEMENT + 10.0):
-                problem = await machine.request(command, monotonic() + RECOVERY, REPLACEMENT)
-            if problem:
-                raise UnavailableError(f"`{command}` failed: {problem}")
+            for worker in workers:
+                nursery.start_soon(require, worker)
 
 
-def host(node: int) -> str:
-    return f"10.0.0.{node + 1}"
+async def _start(machines: Sequence[Machine]) -> None:
+    for machine in machines:
+        await machine.start()
 
 
-def _between(senders: Sequence[int], receivers: Sequence[int], *, both: bool = False) -> str:
-    """Return an nftables expression that matches packets from `senders` to `receivers`."""
-    pairs = [(sender, receiver) for sender in senders for receiver in receivers]
-    pairs += [(receiver, sender) for sender, receiver in pairs if both]
-    elements = ", ".join(f"n{sender} . n{receiver}" for sender, receiver in pairs)
-    return f"iifname . oifname {{ {elements} }}"
+async def _end(
+    workers: Sequence[Worker], number: signal.Signals, *, must_succeed: bool = False
+) -> None:
+    """Signal several workers concurrently, and wait for them to exit."""
+    async with trio.open_nursery() as nursery:
+        for worker in workers:
+            nursery.start_soon(partial(worker.end, number, must_succeed=must_succeed))
+
+
+def _workers_of(machines: Sequence[Machine]) -> list[Worker]:
+    return [worker for machine in machines for worker in machine.workers]
+
+
+def _from_to(senders: Sequence[Machine], receivers: Sequence[Machine]) -> str:
+    """Return an nftables expression that matches the packets from `senders` to `receivers`."""
+    return f"iifname . oifname {{ {_pairs(senders, receivers)} }}"
+
+
+def _between(some: Sequence[Machine], others: Sequence[Machine]) -> str:
+    """Like `_from_to`, but in both directions."""
+    return f"iifname . oifname {{ {_pairs(some, others)}, {_pairs(others, some)} }}"
+
+
+def _pairs(senders: Sequence[Machine], receivers: Sequence[Machine]) -> str:
+    return ", ".join(f"{one.name} . {other.name}" for one in senders for other in receivers)

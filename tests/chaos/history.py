@@ -3,7 +3,10 @@
 All processes append to the same file. An operation is written when it starts and again whenever
 more is known about it, and the last line wins. That way the history includes the unfinished
 operations of killed processes. Times come from CLOCK_MONOTONIC, which all processes on a machine
-share.
+share, and which the `clock` fault leaves alone.
+
+An operation's start is read before it is invoked, and its end after it has returned. A slow machine
+can therefore only widen the recorded interval, which makes the safety checks more lenient.
 """
 
 from __future__ import annotations
@@ -25,18 +28,29 @@ STALL = 0.1
 """A gap of more than this many seconds between clock reads means the process was suspended."""
 
 Kind = Literal[
+    # What the clients did.
     "get",
     "put",
     "delete",
     "lock",
     "call",
     "publish",
-    "handle",
-    "audit",
+    "enqueue",
+    "result",
+    # What the cluster did with them.
+    "handle",  # A handler or a task function was invoked.
+    "retained",  # The audit found an event.
+    # What the harness did and saw.
     "fault",
-    "recover",
+    "recover",  # One worker's part in a step of a recovery.
+    "audit",  # The same for the final audit.
+    "healthy",  # A recovery is complete.
+    "loss",  # A member exited without handing over its replicas; `value` is its failure domain.
     "crash",
 ]
+
+CANCELLED = "cancelled"
+"""The error of an operation that its process abandoned in order to shut down."""
 
 Outcome = Literal["ok", "nothing", "unknown"]
 """`nothing` means that the operation had no effect; `unknown` that it may have had one, or still
@@ -48,7 +62,7 @@ class Operation(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A client operation, handler invocation, fault, recovery or crash."""
 
     id: str
-    """NODE.START.NUMBER, unique in the history."""
+    """WORKER.PID.NUMBER, unique in the history."""
     kind: Kind
     key: str
     """KIND/NAME of the object. Operations on different keys are independent."""
@@ -70,7 +84,12 @@ class Operation(msgspec.Struct, kw_only=True, omit_defaults=True):
     token: int = 0
     """Fencing token of a lock."""
     held_until: float = 0.0
-    """The last time at which the lock owner was running and held the lock."""
+    """The last time at which the lock owner is known to have held the lock."""
+
+    attempt: int = 0
+    """The attempt number of a task's run."""
+    created: bool = False
+    """Whether an `enqueue` stored a task, rather than finding one with the same ID."""
 
     idempotent: bool = False
     timeout: float = 0.0
@@ -90,8 +109,8 @@ class Recorder:
 
     def __init__(self, file: RawIOBase, prefix: str) -> None:
         self._file = file
-        self._ids = (f"{prefix}.{number}" for number in count(1))
-        self._encoder = msgspec.json.Encoder()
+        self._prefix = prefix
+        self._numbers = count(1)  # Unlike a generator, this is safe to share between threads.
         self._last_read = monotonic()
         self._ran = 0.0
 
@@ -102,16 +121,19 @@ class Recorder:
         self._last_read = now
         return self._ran
 
+    def next_id(self) -> str:
+        return f"{self._prefix}.{next(self._numbers)}"
+
     def write(self, operation: Operation) -> None:
         """Write the current state of an operation."""
-        self._file.write(self._encoder.encode(operation) + b"\n")
+        # SIGKILL can cut a write short. A leading newline separates the next record from it.
+        self._file.write(b"\n" + msgspec.json.encode(operation))
 
     def record(self, kind: Kind, key: str = "", **facts: Any) -> Operation:
         """Record the start of an operation, generating a unique key if none is given."""
-        id = next(self._ids)
-        operation = Operation(
-            id=id, kind=kind, key=key or f"{kind}/{id}", begun=monotonic(), **facts
-        )
+        id = self.next_id()
+        facts.setdefault("begun", monotonic())
+        operation = Operation(id=id, kind=kind, key=key or f"{kind}/{id}", **facts)
         if kind == "put":
             operation.value = id
         self.write(operation)
@@ -137,7 +159,12 @@ class Recorder:
                 found = error.facts.get("version", 0)
                 assert isinstance(found, int)
                 operation.version = found
-        operation.ended, operation.ran = monotonic(), self.running_time() - began
+        except BaseException:
+            operation.error = CANCELLED
+            self.write(operation)
+            raise
+        operation.ended = monotonic()
+        operation.ran = self.running_time() - began
         self.write(operation)
 
 
@@ -147,7 +174,12 @@ def read_history(path: Path) -> list[Operation]:
     operations: dict[str, Operation] = {}
     with path.open("rb") as lines:
         for line in lines:
-            operation = decode(line)
+            try:
+                operation = decode(line)
+            except msgspec.ValidationError:
+                raise
+            except msgspec.DecodeError:
+                continue  # The line is incomplete, so its process didn't live to act on it.
             operations[operation.id] = operation
     return sorted(operations.values(), key=lambda operation: operation.begun)
 
@@ -162,9 +194,11 @@ def table(operations: Iterable[Operation], start: float) -> Iterator[str]:
             f"version {operation.version:x}" if operation.version else "",
             f"token {operation.token}" if operation.token else "",
             f"held until {operation.held_until - start:.3f}" if operation.held_until else "",
+            f"attempt {operation.attempt}" if operation.attempt else "",
+            "created" if operation.created else "",
             operation.outcome,
             operation.error,
         ]
         text = ", ".join(fact for fact in facts if fact)
         times = f"{operation.begun - start:9.3f} {ended:>9}"
-        yield f"{times}  {operation.id:<10} {operation.key:<14} {text}"
+        yield f"{times}  {operation.id:<13} {operation.key:<14} {text}"

@@ -1,93 +1,167 @@
-"""The fault plan, which depends only on the seed.
+"""The topologies and the fault plan, which depends only on the seed.
 
 A run is a sequence of rounds. In each round one or two faults overlap. Then all faults end, and all
 operations must work again.
 
-| kind | effect on `nodes` |
+| kind | effect on `machines` |
 |---|---|
-| `split` | no packets pass between them and the other nodes |
-| `deaf` | they receive nothing from the other nodes, but can send |
-| `bridge` | the first reaches all nodes; the rest cannot reach the other nodes |
+| `split` | no packets pass between them and the other machines |
+| `deaf` | they receive nothing from the other machines, but can send |
+| `bridge` | the first reaches all machines; the rest cannot reach the other machines |
 | `loss` | a fraction of all packets in the cluster is dropped |
-| `pause` | they are suspended for longer than their leases |
+| `pause` | their workers are suspended for longer than their leases |
 | `disk` | their disks are full |
-| `kill` | they are killed and restarted with their data |
-| `replace` | they are killed and restarted without their data |
-| `restart` | they shut down gracefully and are restarted |
-| `outage` | all members are killed together and restarted with their data |
-| `rollout` | one member after another is replaced by an empty one, gated only by readiness |
+| `clock` | their wall clocks step forward or back, and are then corrected |
+| `kill` | their workers are killed, and restarted with their data |
+| `replace` | their workers are killed, and restarted without their data |
+| `restart` | their workers shut down gracefully, and are restarted |
+| `outage` | all machines are killed together, and restarted with their data |
+| `rollout` | one machine after another is restarted, gated only by readiness |
 | `scale_in` | they get SIGTERM together, and are restarted later |
+| `kill_observer` | a worker that doesn't hold the data directory is killed, and replaced later |
+| `kill_holder` | the worker that holds the directory is killed, so that a sibling takes over |
+| `stop_holder` | the same, but it shuts down gracefully |
 
-Nodes `n0` to `n4` are members, and the rest are clients. Network faults, pauses, kills and restarts
-affect both roles.
-
-The KV store is in memory and tolerates losing one replica of a key at a time, so a round kills at
-most one process, and the next round starts only once all replicas are restored. An outage empties
-the store, except for its durable buckets. Deployments must not lose any data.
+In-memory buckets tolerate losing one machine at a time, so a round kills at most one, and the next
+round starts only once all replicas are restored. An outage empties them. Deployments must not lose
+any data.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from random import Random
 
 import msgspec
 
-MEMBERS = 5
-NODES = MEMBERS + 2
-
 EXCLUSIVE = ("outage", "rollout", "scale_in")
 """Fault kinds that never overlap with another fault."""
 
-TERMINATING = ("kill", "replace", "restart", *EXCLUSIVE)
+ONE_WORKER = ("kill_observer", "kill_holder", "stop_holder")
+"""Fault kinds that terminate one of a machine's workers."""
+
+TERMINATING = ("kill", "replace", "restart", *ONE_WORKER, *EXCLUSIVE)
 """Fault kinds that terminate processes."""
 
-MEMBERS_ONLY = ("disk", "replace", *EXCLUSIVE)
+MEMBERS_ONLY = ("disk", "replace", "scale_in")
 
-SIZES = {
-    "split": (1, 2),
-    "deaf": (1, 2),
-    "bridge": (3,),
-    "loss": (NODES,),
-    "pause": (1, 1, 2),
-    "disk": (1, 3),
-    "kill": (1,),
-    "replace": (1,),
-    "restart": (1,),
-    "outage": (MEMBERS,),
-    "rollout": (MEMBERS,),
-    "scale_in": (2, 3, 4),
-}
-"""How many nodes each kind of fault may affect."""
+CLOCK_STEPS = (-7200, -90, -3, 3, 90, 7200)
+"""The seconds by which a wall clock may step."""
 
-KINDS = tuple(SIZES)
+
+class Topology(msgspec.Struct, frozen=True, kw_only=True):
+    """The shape of a cluster. Its machines are `n0`, `n1` and so on, with the members first."""
+
+    name: str
+    members: int
+    """The number of machines with a data directory."""
+    clients: int
+    workers: int
+    """The number of processes on each machine."""
+    settings: Mapping[str, object]
+    keeps_disks: bool
+    """Whether a rollout restarts the machines, rather than replacing them with empty ones."""
+    sizes: Mapping[str, tuple[int, ...]]
+    """The kinds of fault, and how many machines each of them may affect."""
+
+    @property
+    def machines(self) -> int:
+        return self.members + self.clients
+
+
+EMBEDDED = Topology(
+    name="embedded",
+    members=3,
+    clients=0,
+    workers=3,
+    settings={},
+    keeps_disks=True,
+    sizes={
+        "split": (1,),
+        "deaf": (1,),
+        "bridge": (2,),
+        "loss": (3,),
+        "pause": (1, 1, 2),
+        "disk": (1, 2),
+        "clock": (1, 2, 3),
+        "kill": (1,),
+        "replace": (1,),
+        "restart": (1,),
+        "outage": (3,),
+        "rollout": (3,),
+        "kill_observer": (1,),
+        "kill_holder": (1,),
+        "stop_holder": (1,),
+    },
+)
+
+DEDICATED = Topology(
+    name="dedicated",
+    members=5,
+    clients=2,
+    workers=1,
+    settings={"raft": {"dead_after": 10.0}},
+    keeps_disks=False,
+    sizes={
+        "split": (1, 2),
+        "deaf": (1, 2),
+        "bridge": (3,),
+        "loss": (7,),
+        "pause": (1, 1, 2),
+        "disk": (1, 3),
+        "clock": (1, 3, 7),
+        "kill": (1,),
+        "replace": (1,),
+        "restart": (1,),
+        "outage": (7,),
+        "rollout": (7,),
+        "scale_in": (2, 3, 4),
+    },
+)
+
+TOPOLOGIES = {topology.name: topology for topology in (EMBEDDED, DEDICATED)}
+
+KINDS = tuple({**EMBEDDED.sizes, **DEDICATED.sizes})
 
 
 class Fault(msgspec.Struct, frozen=True):
     kind: str
-    nodes: tuple[int, ...]
+    machines: tuple[int, ...]
     after: float
     """Seconds from the start of the round to the start of the fault."""
     seconds: float
+    clock_step: int = 0
 
     def __str__(self) -> str:
-        names = "all" if len(self.nodes) == NODES else " ".join(f"n{node}" for node in self.nodes)
-        return f"{self.kind} {names} for {self.seconds:.1f} s"
+        names = " ".join(f"n{number}" for number in self.machines)
+        step = f" by {self.clock_step:+} s" if self.clock_step else ""
+        return f"{self.kind} {names}{step} for {self.seconds:.1f} s"
 
 
-def rounds(seed: int, kinds: Sequence[str] = KINDS) -> Iterator[tuple[Fault, ...]]:
+def rounds(
+    topology: Topology, seed: int, wanted: Sequence[str] = KINDS
+) -> Iterator[tuple[Fault, ...]]:
     """Yield rounds forever. Every fault kind leads one round before any kind leads a second."""
     random = Random(seed)
-    while True:
+    kinds = [kind for kind in topology.sizes if kind in wanted]
+    while kinds:
         for kind in random.sample(kinds, len(kinds)):
-            faults = [_fault(kind, random, after=0.0)]
-            others = [k for k in kinds if k not in EXCLUSIVE and not {k, kind} <= {*TERMINATING}]
-            if others and kind not in EXCLUSIVE and random.random() < 0.5:
-                faults.append(_fault(random.choice(others), random, after=random.uniform(0.0, 4.0)))
+            faults = [_fault(topology, kind, random, after=0.0)]
+            others = [other for other in kinds if _may_overlap(kind, other)]
+            if others and random.random() < 0.5:
+                after = random.uniform(0.0, 4.0)
+                faults.append(_fault(topology, random.choice(others), random, after))
             yield tuple(faults)
 
 
-def _fault(kind: str, random: Random, after: float) -> Fault:
-    candidates = range(MEMBERS if kind in MEMBERS_ONLY else NODES)
-    nodes = random.sample(candidates, random.choice(SIZES[kind]))
-    return Fault(kind, tuple(nodes), after, random.uniform(4.0, 12.0))
+def _may_overlap(first: str, second: str) -> bool:
+    if first in EXCLUSIVE or second in EXCLUSIVE:
+        return False
+    return first not in TERMINATING or second not in TERMINATING
+
+
+def _fault(topology: Topology, kind: str, random: Random, after: float) -> Fault:
+    candidates = range(topology.members if kind in MEMBERS_ONLY else topology.machines)
+    machines = random.sample(candidates, random.choice(topology.sizes[kind]))
+    clock_step = random.choice(CLOCK_STEPS) if kind == "clock" else 0
+    return Fault(kind, tuple(machines), after, random.uniform(4.0, 12.0), clock_step)

@@ -1,4 +1,4 @@
-"""Each checker must detect its anomaly, and accept the same history once it is corrected."""
+"""Each checker must detect its violation, and accept the same history once it is corrected."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from microos.errors import ConflictError, UnavailableError, UncertainError
-from tests.chaos.checkers import HUNG_AFTER, find_anomalies
-from tests.chaos.history import Kind, Operation, Recorder, read_history
+from tests.chaos.__main__ import LIVENESS_VIOLATED, SAFETY_VIOLATED, report
+from tests.chaos.checkers import HUNG_AFTER, check_liveness, check_safety, unchecked
+from tests.chaos.history import CANCELLED, Kind, Operation, Recorder, read_history
 
 IDS = count(1)
 
@@ -22,7 +23,16 @@ def done(kind: Kind, key: str, begun: float, ended: float | None, **facts: Any) 
 
 
 def rules(*history: Operation) -> list[str]:
-    return [anomaly.rule for anomaly in find_anomalies(history)]
+    return [violation.rule for violation in check_safety(history)]
+
+
+def liveness_rules(*history: Operation) -> list[str]:
+    assert rules(*history) == []
+    return [violation.rule for violation in check_liveness(history)]
+
+
+def audit(subject: str, begun: float, outcome: str = "ok") -> Operation:
+    return done("audit", f"{subject}/n0a", begun, begun + 1, timeout=30.0, outcome=outcome)
 
 
 @pytest.mark.parametrize("bucket", ["plain", "atomic", "durable", "config"])
@@ -64,14 +74,32 @@ def test_finds_a_conflict_with_an_overwritten_value() -> None:
     assert rules(*history, done("put", "atomic/1", 6, 7, **conflict)) == ["register"]
 
 
-def test_anomaly_contains_only_the_operations_that_prove_it() -> None:
+def test_violation_contains_only_the_operations_that_prove_it() -> None:
     lost = done("put", "plain/1", 200, 201, value="lost")
     read = done("get", "plain/1", 202, 203)
     history = [done("put", "plain/1", n, n + 0.5, value=str(n)) for n in range(100)]
 
-    [anomaly] = find_anomalies([*history, lost, read])
+    [violation] = check_safety([*history, lost, read])
 
-    assert list(anomaly.operations) == [lost, read]
+    assert list(violation.operations) == [lost, read]
+
+
+def test_in_memory_keys_are_guaranteed_until_two_machines_are_lost_together() -> None:
+    def lost_key(key: str, *between: Operation) -> list[str]:
+        return rules(done("put", key, 0, 1, value="a"), *between, done("get", key, 8, 9))
+
+    def loss(machine: str, time: float) -> Operation:
+        return done("loss", "store/1", time, None, value=machine)
+
+    both = (loss("n0", 2), loss("n1", 4))
+    healthy = done("healthy", "cluster", 3, None)
+
+    assert lost_key("plain/1.0", *both) == lost_key("atomic/1.0", *both) == []
+    assert "in-memory keys" in unchecked([*both, done("get", "plain/1.0", 8, 9)])[0]
+    assert lost_key("plain/1.0", loss("n0", 2), loss("n0", 4)) == ["register"]
+    assert lost_key("plain/1.0", *both, healthy) == ["register"]
+    assert lost_key("plain/1.0", loss("n0", 10), loss("n1", 11)) == ["register"]
+    assert lost_key("plain/2.0", *both) == lost_key("durable/1.0", *both) == ["register"]
 
 
 def test_finds_versions_that_decrease_or_have_two_values() -> None:
@@ -88,6 +116,12 @@ def test_finds_two_owners_of_one_lock() -> None:
     assert rules(first, done("lock", "lock/1", 2, 6, token=8, held_until=9.0)) == []
     assert rules(first, done("lock", "lock/2", 2, 4, token=8, held_until=9.0)) == []
     assert rules(first, done("lock", "lock/1", 2, 4, token=8, held_until=9.0)) == ["exclusion"]
+
+
+def test_an_owner_that_learns_of_its_grant_after_losing_it_overlaps_nobody() -> None:
+    suspended = done("lock", "lock/1", 0, 8, token=7)
+
+    assert rules(suspended, done("lock", "lock/1", 2, 6, token=8, held_until=9.0)) == []
 
 
 def test_finds_fencing_tokens_that_repeat_or_decrease() -> None:
@@ -109,28 +143,100 @@ def test_finds_calls_with_a_wrong_outcome_for_the_caller() -> None:
     assert call(4, idempotent=True) == ["call"]
 
 
-def test_finds_events_that_are_lost_unhandled_or_stored_despite_an_error() -> None:
-    def event(outcome: str, *kinds: Kind) -> list[str]:
-        later = [done(kind, "publish/1", 2, None) for kind in kinds]
-        return rules(done("publish", "publish/1", 0, 1, outcome=outcome), *later)
+def event(outcome: str, *kinds: Kind) -> list[Operation]:
+    later = [done(kind, "publish/1", 2, None) for kind in kinds]
+    return [done("publish", "publish/1", 0, 1, outcome=outcome), *later]
 
-    assert event("ok", "handle", "handle", "audit") == event("nothing") == event("unknown") == []
-    assert event("ok", "handle") == event("ok", "audit") == event("nothing", "audit") == ["event"]
+
+def test_finds_events_that_are_lost_skipped_or_stored_despite_an_error() -> None:
+    audits = (audit("events", 5), audit("consumers", 7))
+
+    assert rules(*event("ok", "handle", "handle", "retained"), *audits) == []
+    assert rules(*event("nothing"), *audits) == rules(*event("unknown"), *audits) == []
+    assert rules(*event("ok", "handle"), *audits) == ["event"]
+    assert rules(*event("ok", "retained"), *audits) == ["event"]
+    assert rules(*event("nothing", "retained")) == rules(*event("nothing", "handle")) == ["event"]
+
+
+def test_an_event_is_missing_only_if_an_audit_should_have_found_it() -> None:
+    lagging = [*event("ok", "retained"), audit("events", 5), audit("consumers", 7, "nothing")]
+    unfinished = [*event("ok"), audit("events", 5, "nothing"), audit("consumers", 7)]
+
+    assert liveness_rules(*lagging) == liveness_rules(*unfinished) == ["recovery"]
+    assert "skipped" in unchecked(lagging)[0]
+    assert "retained" in unchecked(unfinished)[0]
+    assert rules(*event("ok"), audit("events", 0.5), audit("consumers", 7)) == []
+
+
+def enqueue(**facts: Any) -> Operation:
+    return done("enqueue", "task/1", 0, 1, **facts)
+
+
+def run(attempt: int, time: float = 2) -> Operation:
+    return done("handle", "task/1", time, None, attempt=attempt)
+
+
+def result(**facts: Any) -> Operation:
+    return done("result", "task/1", 4, 5, **facts)
+
+
+@pytest.mark.parametrize("error", ["RejectedError: no such task", "RemoteError: it crashed"])
+def test_finds_an_acknowledged_task_that_is_forgotten_or_given_up(error: str) -> None:
+    gone = result(outcome="unknown", error=error)
+
+    assert rules(enqueue(), gone) == ["task"]
+    assert rules(enqueue(outcome="unknown"), gone) == []
+    assert rules(enqueue(), result(outcome="unknown", error="UncertainError: timed out")) == []
+
+
+def test_finds_a_task_that_runs_despite_an_error_or_is_created_twice() -> None:
+    declined = enqueue(outcome="nothing")
+
+    assert rules(declined) == rules(declined, enqueue(outcome="unknown"), run(1)) == []
+    assert rules(declined, run(1)) == ["task"]
+    assert rules(enqueue(created=True), enqueue()) == []
+    assert rules(enqueue(created=True), enqueue(created=True)) == ["task"]
+
+
+def test_finds_a_task_that_runs_after_its_success_or_has_a_wrong_result() -> None:
+    suspended = run(1, time=9)
+    success = run(2)
+    history = [enqueue(), suspended, success, result(value=success.id)]
+
+    assert rules(*history) == []
+    assert rules(*history, run(3)) == rules(*history, run(2)) == ["task"]
+    assert rules(*history, result(value=suspended.id)) == ["task"]
+    assert rules(enqueue(), run(1), result(value=success.id)) == ["task"]
 
 
 def test_finds_operations_that_run_past_their_deadline() -> None:
-    later = done("get", "plain/2", 10 + HUNG_AFTER, 11 + HUNG_AFTER)
+    def get(begun: float, ended: float | None, **facts: Any) -> list[str]:
+        later = done("get", "plain/2", 10 + HUNG_AFTER, 11 + HUNG_AFTER, timeout=2.0)
+        return liveness_rules(done("get", "plain/1", begun, ended, timeout=2.0, **facts), later)
 
-    assert rules(done("get", "plain/1", 0, 9, timeout=2.0, ran=2.1), later) == []
-    assert rules(done("get", "plain/1", 0, 9, timeout=2.0, ran=9.0), later) == ["deadline"]
-    assert rules(done("get", "plain/1", 0, None, timeout=2.0), later) == ["deadline"]
-    assert rules(done("get", "plain/1", 10, None, timeout=2.0), later) == []
+    assert get(0, 9, ran=2.1) == get(10, None) == get(0, None, error=CANCELLED) == []
+    assert get(0, 9, ran=9.0) == get(0, None) == ["deadline"]
 
 
-def test_finds_nodes_that_do_not_recover() -> None:
-    assert rules(done("recover", "cluster/n1", 0, 9)) == []
-    assert rules(done("recover", "cluster/n1", 0, 9, outcome="nothing")) == ["recovery"]
-    assert rules(done("crash", "cluster/n1", 0, None)) == ["recovery"]
+def test_finds_workers_that_recover_late_or_never() -> None:
+    def recover(seconds: float, outcome: str = "ok") -> list[str]:
+        step = done("recover", "operations/n1a", 0, seconds, timeout=30.0, outcome=outcome)
+        return liveness_rules(step)
+
+    assert recover(9) == []
+    assert recover(31) == recover(9, "nothing") == ["recovery"]
+    assert liveness_rules(done("crash", "process/n1a", 0, None)) == ["exit"]
+
+
+def test_the_exit_status_tells_safety_from_liveness(capsys: pytest.CaptureFixture[str]) -> None:
+    put = done("put", "durable/0.0", 0, 1, value="a")
+    crash = done("crash", "process/n1a", 2, None)
+    lost = done("get", "durable/0.0", 3, 4)
+
+    assert report([put]) == 0
+    assert report([put, crash]) == LIVENESS_VIOLATED
+    assert "safety:   ok" in capsys.readouterr().out
+    assert report([put, lost]) == report([put, crash, lost]) == SAFETY_VIOLATED
 
 
 def test_history_records_which_operations_had_no_effect(tmp_path: Path) -> None:
@@ -142,7 +248,8 @@ def test_history_records_which_operations_had_no_effect(tmp_path: Path) -> None:
             with recorder.attempt("put", "atomic/1"):
                 if error is not None:
                     raise error
-        recorder.record("put", "atomic/1")  # The process is killed.
+        file.write(b'\n{"id":"n2.1.1","ki')  # Another process is killed while it writes.
+        recorder.record("put", "atomic/1")  # This process is killed.
 
     history = read_history(tmp_path / "history")
     outcomes = ["nothing", "nothing", "unknown", "ok", "unknown"]

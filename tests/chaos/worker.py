@@ -2,15 +2,17 @@
 
     python -m tests.chaos.worker CONFIG
 
-CONFIG is a `WorkerConfig` as JSON. On SIGTERM the node drains and stops. Commands arrive on
-standard input. All but `write` take the arguments DEADLINE and MORE, and print one line, which is
-empty on success:
+CONFIG is a `WorkerConfig` as JSON. On SIGTERM the node drains and stops. Each line on standard
+input is a `Request`, which is answered with a `Response` on standard output:
 
-    ready     wait until the readiness probe passes
-    check     print the operations that fail at DEADLINE, or the replicas missing MORE seconds later
-    stop      stop the workload
-    audit     wait until all events are handled, and record those that are retained
-    write     fill the log, so that the disks need more space
+    ready         wait until the readiness probe passes
+    operations    retry every kind of operation until it succeeds
+    redundancy    wait until the cluster can lose a node
+    fill_log      write enough that the disks need more space
+    stop          stop the workload
+    events        record the events that are retained
+    consumers     wait until the consumer group has no lag
+    tasks         wait for the results of tasks, and record them
 """
 
 from __future__ import annotations
@@ -18,7 +20,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from pathlib import Path
 from random import Random
 from time import monotonic
 from typing import Any, Literal
@@ -29,134 +30,129 @@ import msgspec
 
 import microos
 import microos.aio
-from microos.errors import NoQuorumError
-from tests.chaos.clients import Clients, work
-from tests.chaos.history import Recorder
+from microos.errors import MicroosError, UnavailableError
+from tests.chaos.clients import Clients
+from tests.chaos.service import recorder, work
 
 POLL_INTERVAL = 0.1
+
+Command = Literal[
+    "ready", "operations", "redundancy", "fill_log", "stop", "events", "consumers", "tasks"
+]
 
 
 class WorkerConfig(msgspec.Struct, kw_only=True):
     """The parameters of a worker."""
 
     number: int
-    nodes: int
-    """Number of nodes in the cluster."""
-    starts: int
-    """How many times this node has been started, including this time."""
+    workers: int
+    """Number of workers in the cluster."""
     backend: Literal["trio", "asyncio"]
     store: int
     """See `Clients`."""
-    seed: int
-    history: str
+    seed: str
     settings: dict[str, Any]
 
 
+class Request(msgspec.Struct):
+    number: int
+    command: Command
+    deadline: float
+    """When to give up, on the machine's monotonic clock."""
+    task_ids: list[str]
+
+
+class Response(msgspec.Struct):
+    number: int
+    """That of the request, because a response may arrive after the harness has stopped waiting."""
+    problem: str
+    """Empty on success."""
+
+
 def main() -> None:
-    start = msgspec.json.decode(sys.argv[1], type=WorkerConfig)
-    with Path(start.history).open("ab", buffering=0) as file:
-        recorder = Recorder(file, f"n{start.number}.{start.starts}")
-        anyio.run(live, start, recorder, backend=start.backend)
+    config = msgspec.json.decode(sys.argv[1], type=WorkerConfig)
+    recorder()  # Create it before the threads of `def` handlers could each create their own.
+    anyio.run(live, config, backend=config.backend)
 
 
-async def live(start: WorkerConfig, recorder: Recorder) -> None:
+async def live(config: WorkerConfig) -> None:
     """Run the node and its workload until SIGTERM."""
-    settings = microos.Settings.load(**start.settings)
-    random = Random(f"{start.seed} {start.number} {start.starts}")
-    open_node = microos.open if start.backend == "trio" else microos.aio.open
+    settings = microos.Settings.load(**config.settings)
+    open_node = microos.open if config.backend == "trio" else microos.aio.open
     with anyio.open_signal_receiver(signal.SIGTERM) as signals:
-        async with (
-            open_node(work(recorder), settings=settings) as node,
-            anyio.create_task_group() as tasks,
-        ):
-            clients = Clients(node, recorder, random, start.store)
+        async with open_node(work, settings=settings) as node, anyio.create_task_group() as tasks:
+            clients = Clients(node, recorder(), Random(config.seed), config.store)
             tasks.start_soon(clients.watch_clock)
+            tasks.start_soon(clients.adapt_load)
             tasks.start_soon(clients.run)
-            tasks.start_soon(listen, start, node, clients, tasks)
-            tasks.start_soon(fail, node)
+            tasks.start_soon(listen, config, node, clients, tasks)
+            tasks.start_soon(exit_on_failure, node)
             await anext(signals)
             tasks.cancel_scope.cancel()
 
 
 async def listen(
-    start: WorkerConfig, node: microos.Node, clients: Clients, tasks: anyio.abc.TaskGroup
+    config: WorkerConfig, node: microos.Node, clients: Clients, tasks: anyio.abc.TaskGroup
 ) -> None:
-    """Handle the commands on standard input."""
+    """Handle the requests on standard input concurrently, so that none holds up the next."""
+    unfinished = b""
     while True:
         await anyio.wait_readable(sys.stdin.fileno())
-        for line in os.read(sys.stdin.fileno(), 4096).decode().splitlines():
-            command, *numbers = line.split()
-            if command == "write":
-                tasks.start_soon(clients.fill_log)
-            else:
-                deadline, more = map(float, numbers)
-                print(await execute(command, start, node, clients, deadline, more), flush=True)
+        *lines, unfinished = (unfinished + os.read(sys.stdin.fileno(), 65536)).split(b"\n")
+        for line in lines:
+            request = msgspec.json.decode(line, type=Request)
+            tasks.start_soon(respond, request, config, node, clients)
+
+
+async def respond(
+    request: Request, config: WorkerConfig, node: microos.Node, clients: Clients
+) -> None:
+    problem = ""
+    try:
+        await execute(request, config, node, clients)
+    except MicroosError as error:
+        problem = f"{type(error).__name__}: {error}"
+    print(msgspec.json.encode(Response(request.number, problem)).decode(), flush=True)
 
 
 async def execute(
-    command: str,
-    start: WorkerConfig,
-    node: microos.Node,
-    clients: Clients,
-    deadline: float,
-    more: float,
-) -> str:
-    """Run a command and return what went wrong, or an empty string."""
-    match command:
+    request: Request, config: WorkerConfig, node: microos.Node, clients: Clients
+) -> None:
+    """Run a command, and raise a `MicroosError` if it hasn't succeeded by its deadline."""
+    deadline = request.deadline
+    match request.command:
         case "ready":
-            return await readiness(node, deadline + more)
-        case "check":
-            problem = await failures(start, node, clients, deadline)
-            return problem or (
-                ""
-                if "client" in start.settings
-                else await missing_redundancy(node, deadline + more)
-            )
+            await node.wait_ready(max(0.0, deadline - monotonic()))
+        case "operations":
+            await node.wait_ready(max(0.0, deadline - monotonic()))
+            await clients.check(config.number, config.workers, deadline)
+        case "redundancy":
+            while problem := missing_redundancy(node):
+                if monotonic() > deadline:
+                    raise UnavailableError(problem)
+                await anyio.sleep(POLL_INTERVAL)
+        case "fill_log":
+            await clients.fill_log()
         case "stop":
             await clients.stop()
-            return ""
-        case _:
-            while lag := await clients.lag():
-                if monotonic() > deadline:
-                    break
-                await anyio.sleep(POLL_INTERVAL)
-            await clients.audit()
-            return f"the consumer group lags by {lag} events" if lag else ""
+        case "events":
+            await clients.audit_events(deadline)
+        case "consumers":
+            await clients.wait_for_consumers(deadline)
+        case "tasks":
+            await clients.audit_tasks(request.task_ids, deadline)
 
 
-async def readiness(node: microos.Node, deadline: float) -> str:
-    """Wait until the node is ready, or return the reason why it isn't by the deadline."""
-    try:
-        await node.wait_ready(max(0.0, deadline - monotonic()))
-    except NoQuorumError as error:
-        return str(error)
+def missing_redundancy(node: microos.Node) -> str:
+    """Return why the cluster can't tolerate the loss of any one node, or an empty string."""
+    if slots := node.kv.statistics().under_replicated:
+        return f"{slots} slots lack a replica"
+    if not node.statistics().voters_may_fail:
+        return "the cluster can't tolerate a voter failure"
     return ""
 
 
-async def failures(
-    start: WorkerConfig, node: microos.Node, clients: Clients, deadline: float
-) -> str:
-    """Return the operations that still fail at the deadline."""
-    if reason := await readiness(node, deadline):
-        return reason
-    failed = await clients.check(start.number, start.nodes, deadline)
-    return "; ".join(f"{operation.kind} {operation.key}: {operation.error}" for operation in failed)
-
-
-async def missing_redundancy(node: microos.Node, deadline: float) -> str:
-    """Wait until the cluster can tolerate the loss of any one node, or return why it can't."""
-    while True:
-        slots = node.kv.statistics().under_replicated
-        voters = node.statistics().voters_may_fail
-        if (slots == 0 and voters > 0) or monotonic() > deadline:
-            break
-        await anyio.sleep(POLL_INTERVAL)
-    if slots:
-        return f"{slots} slots lack a replica"
-    return "" if voters else "the cluster can't tolerate a voter failure"
-
-
-async def fail(node: microos.Node) -> None:
+async def exit_on_failure(node: microos.Node) -> None:
     sys.exit(f"the node has failed: {await node.wait_failed()}")
 
 
