@@ -258,7 +258,7 @@ class Clients:
         todo += [partial(self.set_config, f"config/{n}", None, LONG_TIMEOUT) for n in DOCUMENTS]
         todo += [partial(self.call, 0.0, idempotent=False, timeout=LONG_TIMEOUT)] * shares
         todo += [partial(self.publish, LONG_TIMEOUT)]
-        await _all_succeed(todo, deadline)
+        await self._all_succeed(todo, deadline)
 
     async def _get_and_put(self, key: str) -> Operation:
         """Read a key before writing it, because the write would hide that it was lost."""
@@ -271,13 +271,13 @@ class Clients:
         enqueue = await self.enqueue(function, seconds=0.0, failures=0, timeout=LONG_TIMEOUT)
         if enqueue.outcome != "ok":
             return enqueue
-        return await _retry(partial(self.result, enqueue.key, LONG_TIMEOUT), deadline)
+        return await self._retry(partial(self.result, enqueue.key, LONG_TIMEOUT), deadline)
 
     async def audit_events(self, deadline: float) -> None:
         """Record every event that the cluster still retains."""
         # A search may lag behind the log, but once it has returned a new event, it has passed all
         # those that were acknowledged earlier.
-        marker = await _retry(partial(self.publish, LONG_TIMEOUT), deadline)
+        marker = await self._retry(partial(self.publish, LONG_TIMEOUT), deadline)
         if marker.outcome != "ok":
             raise UnavailableError(f"can't publish: {marker.error}")
         position = 0
@@ -306,7 +306,37 @@ class Clients:
     async def audit_tasks(self, keys: Sequence[str], deadline: float) -> None:
         """Wait until the tasks have finished, and record their results."""
         todo = [partial(self.result, key, LONG_TIMEOUT) for key in keys]
-        await _all_succeed(todo, deadline)
+        await self._all_succeed(todo, deadline)
+
+    async def _retry(self, do: Callable[[], Awaitable[Operation]], deadline: float) -> Operation:
+        """Repeat an operation until it succeeds or never will, and return the last attempt."""
+        while True:
+            operation = await do()
+            if operation.outcome == "ok" or is_final_failure(operation) or monotonic() > deadline:
+                return operation
+            await anyio.sleep(self._think)
+
+    async def _all_succeed(
+        self, todo: Sequence[Callable[[], Awaitable[Operation]]], deadline: float
+    ) -> None:
+        """Retry operations concurrently, and raise `UnavailableError` if some still fail."""
+        remaining = iter(todo)
+        failed: list[Operation] = []
+
+        async def work() -> None:
+            for do in remaining:
+                operation = await self._retry(do, deadline)
+                if operation.outcome != "ok":
+                    failed.append(operation)
+
+        async with anyio.create_task_group() as nursery:
+            for _ in range(CHECK_CONCURRENCY):
+                nursery.start_soon(work)
+        if failed:
+            examples = "; ".join(f"{each.kind} {each.key}: {each.error}" for each in failed[:3])
+            raise UnavailableError(
+                f"{len(failed)} of {len(todo)} operations fail, such as {examples}"
+            )
 
     # Unconditional store operations.
 
@@ -490,34 +520,6 @@ class Clients:
         with self._recorder.attempt("result", key, timeout=timeout) as operation:
             operation.value = await self._node.tasks.get(key).result(timeout=timeout)
         return operation
-
-
-async def _retry(do: Callable[[], Awaitable[Operation]], deadline: float) -> Operation:
-    """Repeat an operation until it succeeds or never will, and return the last attempt."""
-    while True:
-        operation = await do()
-        if operation.outcome == "ok" or is_final_failure(operation) or monotonic() > deadline:
-            return operation
-        await anyio.sleep(THINK)
-
-
-async def _all_succeed(todo: Sequence[Callable[[], Awaitable[Operation]]], deadline: float) -> None:
-    """Retry operations concurrently, and raise `UnavailableError` if some still fail."""
-    remaining = iter(todo)
-    failed: list[Operation] = []
-
-    async def work() -> None:
-        for do in remaining:
-            operation = await _retry(do, deadline)
-            if operation.outcome != "ok":
-                failed.append(operation)
-
-    async with anyio.create_task_group() as nursery:
-        for _ in range(CHECK_CONCURRENCY):
-            nursery.start_soon(work)
-    if failed:
-        examples = "; ".join(f"{each.kind} {each.key}: {each.error}" for each in failed[:3])
-        raise UnavailableError(f"{len(failed)} of {len(todo)} operations fail, such as {examples}")
 
 
 def _cpu_wait() -> float:

@@ -121,6 +121,9 @@ class Recorder:
         self._last_read = now
         return self._ran
 
+    def close(self) -> None:
+        self._file.close()
+
     def next_id(self) -> str:
         return f"{self._prefix}.{next(self._numbers)}"
 
