@@ -212,6 +212,10 @@ class NodeReadiness:
                 continue  # The reason would say that the connection has timed out.
             elif reason not in logged and self.storage == "ok":  # Storage has its own events.
                 has_problem = not self._current.caught_up.is_set() and self._seed_problems()
+                # A worker's only seeds may be its siblings, which exit whenever they are recycled.
+                settings = self._local.settings
+                if settings.raft.observer and not settings.seeds:
+                    has_problem = False
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
                     log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
                     logged.append(reason)
