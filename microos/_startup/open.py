@@ -377,7 +377,6 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             _watch_for_blocked_loop(node)
             if sharing is not None:
                 await sharing.start(kernel)
-                kernel.shutdown.on_coordinate(partial(sharing.prepare_stop, kernel))
 
             await _wait_for_cluster(features, request, is_extra_worker=is_extra_worker)
 

@@ -61,12 +61,15 @@ class Outcome(msgspec.Struct, frozen=True):
 
 def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[Fault]]:
     """Draw a run with no regions, events, logins, features, slow code or faulty members."""
-    config, plan = swarms.draw(seed, nodes, seconds, layer, regional=0.0, client_faults=False)
+    config, plan = swarms.draw(
+        seed, nodes, seconds, layer, regional=0.0, client_faults=False, sharing=0.0
+    )
     config.interventions_ns = 0  # Skips and forced releases could hide a planted bug.
     config.events, config.logins_ns, config.has_features = None, 0, False
     config.front_ends, config.slow_ns, config.grace_period = [], 0, 25.0
     config.data_paths, config.tasks_ns = [], 0
     config.impatience = 0.0
+    config.has_platform_events = False
     return config, [fault for fault in plan if fault.kind not in ("fuzz", "hang")]
 
 
@@ -903,6 +906,34 @@ def tasks(number: int) -> Outcome:
         Fault(3 * SECOND, "crash", {"node": LEADER, "for_ns": SECOND}),
         Fault(6 * SECOND, "isolate", {"node": LEADER, "for_ns": 3 * SECOND}),
         *(Fault(10 * SECOND, "crash", {"node": node, "for_ns": SECOND}) for node in range(3)),
+    ]
+    return _nodes(config, plan)
+
+
+def shared_directory(number: int) -> Outcome:
+    """Kill each of a directory's three workers in turn, and then all of them together."""
+    config, _ = draw(number, 3, 18, "node")
+    config = _without_random_faults(config, timeout=0.5)
+    config.store = None
+    config.hosts = [0, 0, 0]
+    plan = [
+        Fault(2 * SECOND, "crash", {"node": 2, "for_ns": SECOND}),
+        Fault(4 * SECOND, "crash", {"node": LEADER, "for_ns": SECOND}),
+        Fault(6 * SECOND, "reboot", {"node": 0, "for_ns": SECOND}),
+    ]
+    return _nodes(config, plan)
+
+
+def platform_events(number: int) -> Outcome:
+    """Replace the leader twice while the config changes and locks are lost."""
+    config, _ = draw(number, 3, 18, "node")
+    config = _without_random_faults(config, timeout=0.5)
+    config.store = None
+    config.think_ns = SECOND // 10
+    config.has_platform_events = True
+    plan = [
+        Fault(3 * SECOND, "isolate", {"node": LEADER, "for_ns": 2 * SECOND}),
+        Fault(6 * SECOND, "crash", {"node": LEADER, "for_ns": SECOND}),
     ]
     return _nodes(config, plan)
 

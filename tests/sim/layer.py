@@ -80,7 +80,8 @@ class Layer:
         self.plan(self._plan)
         self.sim.call_at(self.config.tail_ns, self._enter_quiet_tail, FAULT)
         travel = int(2 * self.config.raft.election_timeout_max * SECOND)
-        if self.config.tasks_ns:  # Cron never stops, and clients get its entries only in batches.
+        # Cron and consumers never stop, and clients get their entries only in batches.
+        if self.config.tasks_ns or self.config.has_platform_events:
             travel += int((FEED_WAIT + BATCH_INTERVAL) * SECOND)
         self.sim.call_at(self.config.end_ns - travel, self._settle)
 
@@ -140,6 +141,14 @@ class Layer:
     def crash(self, node: int, *, silent: bool) -> None:
         """Kill a node's process and, if `silent`, its machine too."""
         raise NotImplementedError
+
+    def reboot(self, node: int, *, power: bool) -> Callable[[], None] | None:
+        """Kill all workers of a node's host, and return what starts them (`node` layer only).
+
+        Args:
+            power: Whether the host loses power, rather than only its processes.
+        """
+        return None
 
     def transfer(self, to: int) -> None:
         """Transfer leadership to a node."""
@@ -269,6 +278,8 @@ class Layer:
             case "crash":
                 self.crash(node, silent=bool(fault.number("silent")))
                 return lambda: self.start(node)
+            case "reboot":
+                return self.reboot(node, power=bool(fault.number("power")))
             case "stop":
                 self.stop(node)
             case "leave":

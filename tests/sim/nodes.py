@@ -2,11 +2,15 @@
 
 Only the clock, randomness, network and disk are simulated; drivers, links, features and recovery
 are production code. This layer finds races across `await`, and bugs in cancellation and startup.
+
+In some runs, several machines are workers of one host: they share its address and its directory.
+Whichever of them holds the directory runs its member, possibly beside a node of its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import trio
@@ -30,11 +34,14 @@ from microos.testing._sim.machine import PORT, NodeMachine, SimulatedMachine
 from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import BREAKAGES
 from microos.testing._sim.simulation import FAULT, SECOND
+from microos.testing._sim.workers import SharedDirectory, SimulatedWorker
 from tests.log_events import is_logged
 from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.near_cache import STALENESS
 from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
+from tests.sim.checkers.platform_events import PlatformEventChecker
 from tests.sim.checkers.tasks import FINISH_WITHIN
+from tests.sim.checkers.workers import WorkerChecker
 from tests.sim.disk_faults import crash_disk
 from tests.sim.faulty_member import FaultyMember
 from tests.sim.layer import RESTART_AFTER, Layer
@@ -49,6 +56,7 @@ from tests.sim.workloads.node_feature import FeatureChecker, FeatureUsers
 from tests.sim.workloads.node_intervention import intervene
 from tests.sim.workloads.node_link import LinkChecker, LinkUsers
 from tests.sim.workloads.node_near_cache import SINGLE_WRITER_KEYS, NearCacheUsers
+from tests.sim.workloads.node_platform_event import subscribe_to_platform_events
 from tests.sim.workloads.node_store import StoreWorkload, service_of
 from tests.sim.workloads.node_task import TaskUsers
 from tests.sim.workloads.node_update import UpdateChecker, UpdateUsers
@@ -56,6 +64,11 @@ from tests.sim.workloads.store_history import place_of
 
 SEEDS = 3
 CHECK_EVERY = SECOND // 4
+
+LAST_WORKER_PORT = PORT + 15
+
+WORKER_COMMAND_TTL = 600.0
+"""The TTL of workers' command sessions, which outlasts the run, so that only a sibling ends one."""
 
 
 class Member(NodeMachine):
@@ -78,6 +91,24 @@ class Member(NodeMachine):
         """Whether the process should leave the cluster rather than just stop."""
         self.has_left = False
         """Whether the node has left the cluster permanently and must not be restarted."""
+        self.directory: SharedDirectory | None = None
+        self.worker: SimulatedWorker | None = None
+        """The current process, if it shares `directory`."""
+        if number < len(config.hosts):
+            host = config.hosts[number]
+            self.directory = cluster.directories[host]
+            self.memory_disk = self.directory.disk
+            self.ip = f"10.0.0.{host + 1}"
+
+    @property
+    def log_node(self) -> Node | None:
+        """The node that may hold a log: the directory's member, or else the process's own node."""
+        return (self.worker and self.worker.member) or self.node
+
+    @property
+    def nodes(self) -> list[Node]:
+        """The current process's nodes."""
+        return [node for node in dict.fromkeys((self.node, self.log_node)) if node is not None]
 
     def sync_time(self) -> int:
         self._cluster.trigger(self.number, "sync")
@@ -105,8 +136,11 @@ class NodesSimulation(Layer):
             lambda: list(self._holdings.values()),
             config.gossip,
             FeatureChecker(self.sim, self.stop_ns),
+            PlatformEventChecker(self.sim, self.stop_ns),
             self._latest_time,
         )
+        self.directories = {host: SharedDirectory(f"n{host}") for host in config.hosts}
+        self._worker_checker = WorkerChecker(self.sim)
         self.machines = [Member(self, number) for number in range(config.nodes)]
         self._checker.kv = self.kv
         self._link_checker = LinkChecker(self.sim)
@@ -181,10 +215,11 @@ class NodesSimulation(Layer):
         """Check the invariants of every core."""
         for machine in self.machines:
             if machine.node is not None and machine.running:
-                raft = raft_of(machine.node)
-                if raft is not None:
-                    raft.check()
-                self._checker.agrees(machine.name, machine.node)
+                for node in machine.nodes:
+                    raft = raft_of(node)
+                    if raft is not None:
+                        raft.check()
+                    self._checker.agrees(machine.name, node)
                 core = core_of(machine.node)
                 if core is not None:
                     core.check()
@@ -197,21 +232,27 @@ class NodesSimulation(Layer):
         """Check that the cluster has recovered: one leader, equal state, and successful clients."""
         leaders, applied = [], []
         staying = [machine for machine in self.machines if not machine.has_left]
+        running = [node for machine in staying for node in machine.nodes]
         for machine in staying:
-            node = machine.node
-            if machine.is_client or (node is not None and not node._kernel.log.is_local):
-                state = None if node is None else node._kernel.log.digest()
+            if machine.node is None:
+                self.sim.fail("liveness", "recovery", f"{machine.name} has no node")
+                return
+        for node in running:
+            if node._kernel.settings.client or not node._kernel.log.is_local:
+                state = node._kernel.log.digest()
                 applied.append(0 if state is None else state[0])
                 continue
-            raft = None if node is None else raft_of(node)
+            raft = raft_of(node)
             if raft is None:
-                self.sim.fail("liveness", "recovery", f"{machine.name} is not in the Raft group")
+                self.sim.fail("liveness", "recovery", f"{node.name} is not in the Raft group")
                 return
             if raft.role is ElectionRole.LEADER:
-                leaders.append(machine.name)
+                leaders.append(node)
             applied.append(raft.applied)
         if len(leaders) != 1:
-            self.sim.fail("liveness", "leader", f"leaders at the end: {leaders}")
+            names = [node.name for node in leaders]
+            self.sim.fail("liveness", "leader", f"leaders at the end: {names}")
+            return
         if min(applied) < self._settled:
             self.sim.fail(
                 "liveness", "views", f"applied {applied}, expected at least {self._settled}"
@@ -224,7 +265,7 @@ class NodesSimulation(Layer):
             accounts = machine.node.auth.accounts.list()
             self._checker.auth.final(machine.name, [account.name for account in accounts])
             alive = [m for m in machine.node.members() if m.state == MemberState.ALIVE]
-            if len(alive) != len(staying):
+            if len(alive) != len(running):
                 names = [m.name for m in alive]
                 self.sim.fail("liveness", "members", f"{machine.name} sees only {names} alive")
 
@@ -236,9 +277,12 @@ class NodesSimulation(Layer):
         if self.is_operated and self.sim.counts.get("ring.ReplicasLost"):
             self.sim.fail("safety", "operator.replicas", "the operator's actions lost keys")
 
+        self._worker_checker.final(self.directories.values(), self._checker.oracle.sessions())
+        if self.config.has_platform_events:
+            self._checker.platform.final(leaders[0], self._nodes(), "sim")
         if self.config.has_features:
-            running = {m.process: m.node for m in staying if m.process and m.node}
-            self._checker.features.final(running.items())
+            processes = {m.process: m.node for m in staying if m.process and m.node}
+            self._checker.features.final(processes.items())
         self._final_store([machine.name for machine in staying], {})
 
     # One process.
@@ -262,25 +306,10 @@ class NodesSimulation(Layer):
         """Run a node with its workload, and schedule a restart if it exits on its own."""
         if process.gate.dead:
             return  # It crashed at the very instant it started.
-
-        def observe(source: str, note: object) -> None:
-            self.note(machine, source, note)
-            if machine.process is process and machine.node is not None:
-                self._checker.on_diagnostic(process, machine.node, source, note)
-
         machine.has_data_path = machine.number in self.config.data_paths
-        runtime = machine.runtime(process, observe)
         service, workload = self._workload(machine, process)
         try:
-            async with (
-                open_in_runtime(
-                    runtime,
-                    self._settings(machine),
-                    (service,),
-                    make_adapter=process.application.attach,
-                ) as node,
-                trio.open_nursery() as n,
-            ):
+            async with self._open(machine, process, service) as node, trio.open_nursery() as n:
                 machine.node = node
                 n.start_soon(workload, node)
                 n.start_soon(Users(self, node, process, self._holdings).run)
@@ -298,6 +327,22 @@ class NodesSimulation(Layer):
             )
         self._end(machine, process)
 
+    def _open(
+        self, machine: Member, process: ApplicationProcess, service: Service
+    ) -> AbstractAsyncContextManager[Node]:
+        def observe(node: Node | None, source: str, note: object) -> None:
+            self.note(machine, source, note)
+            if machine.process is process and not process.gate.dead and node is not None:
+                self._checker.on_diagnostic(process, node, source, note)
+
+        settings = self._settings(machine)
+        attach = process.application.attach
+        if machine.directory is not None:
+            machine.worker = SimulatedWorker(machine.directory, machine, observe)
+            return machine.worker.open(settings, (service,), attach)
+        runtime = machine.runtime(process, lambda source, note: observe(machine.node, source, note))
+        return open_in_runtime(runtime, settings, (service,), make_adapter=attach)
+
     def _workload(
         self, machine: Member, process: ApplicationProcess
     ) -> tuple[Service, Callable[[Node], Awaitable[None]]]:
@@ -309,6 +354,8 @@ class NodesSimulation(Layer):
         events = self._event_users(machine, process)
         if events is not None:
             events.subscribe(service)
+        if self.config.has_platform_events:
+            subscribe_to_platform_events(service, process, self._checker.events)
         features = None
         if self.config.has_features:
             features = FeatureUsers(self, process, self._checker.features)
@@ -360,9 +407,12 @@ class NodesSimulation(Layer):
     async def _depart(self, machine: Member, process: ApplicationProcess, node: Node) -> None:
         """Wait for a request to stop or leave, carry it out, and terminate the process."""
         await machine.end_requested.wait()
-        await (
-            node._kernel.shutdown.leave() if machine.should_leave else node._kernel.shutdown.stop()
-        )
+        if machine.worker is not None:
+            await machine.worker.stop()
+        elif machine.should_leave:
+            await node._kernel.shutdown.leave()
+        else:
+            await node._kernel.shutdown.stop()
         machine.has_left = machine.should_leave
         self.note(machine, "process", "Left" if machine.should_leave else "Stopped")
         self.crash(machine.number, silent=False)
@@ -376,7 +426,8 @@ class NodesSimulation(Layer):
 
     def _settings(self, machine: Member) -> Settings:
         config = self.config
-        seeds = tuple(f"{m.ip}:{PORT}" for m in self.machines[:SEEDS])
+        seeds = tuple(dict.fromkeys(f"{m.ip}:{PORT}" for m in self.machines[:SEEDS]))
+        command_ttl = 2 * config.ttl if machine.directory is None else WORKER_COMMAND_TTL
         settings = Settings(
             name=machine.name,
             bind=f"{machine.ip}:{PORT}",
@@ -385,8 +436,8 @@ class NodesSimulation(Layer):
             data_dir=Path(machine.name),
             gossip=config.gossip,
             raft=config.raft,
-            sync=SyncSettings(ttl=config.ttl, command_ttl=2 * config.ttl),
-            event=EventSettings(platform=False),
+            sync=SyncSettings(ttl=config.ttl, command_ttl=command_ttl),
+            event=EventSettings(platform=config.has_platform_events),
             shutdown=ShutdownSettings(grace_period=config.grace_period),
         )
         if config.store is not None:
@@ -394,6 +445,13 @@ class NodesSimulation(Layer):
             settings = settings.replace(kv={"near_cache_staleness": STALENESS})
         if config.zones:
             settings = settings.replace(ring={"zone": config.zones[machine.number]})
+        if machine.directory is not None:
+            settings = settings.replace(
+                name=machine.directory.path.name,
+                data_dir=machine.directory.path,
+                bind=f"{settings.bind}-{LAST_WORKER_PORT}",
+                seeds=seeds if len(seeds) > 1 else (),
+            )
         if machine.is_client:
             settings = client_settings(settings).replace(bind=settings.bind)
         # `Settings` rejects non-loopback addresses like the simulated ones if there is no secret.
@@ -415,27 +473,58 @@ class NodesSimulation(Layer):
     def leader(self) -> int | None:
         found = []
         for machine in self.machines:
-            raft = None if machine.node is None else raft_of(machine.node)
+            raft = None if machine.log_node is None else raft_of(machine.log_node)
             if raft is not None and raft.role is ElectionRole.LEADER and machine.running:
                 found.append((raft.term, machine.number))
         return max(found)[1] if found else None
 
     def crash(self, node: int, *, silent: bool) -> None:
         machine = self.machines[node]
-        if machine.process is not None and machine.running:
-            machine.process.crash(silent=silent)
-            self._lose(machine)
+        if machine.process is None or not machine.running:
+            return
+        log_node = machine.log_node
+        self._kill(machine, silent=silent and machine.directory is None)
+        if machine.directory is None:
+            crash_disk(machine, machine.chance)
+        self._check_disk(machine, log_node)
 
-    def _lose(self, machine: Member) -> None:
-        """Simulate the crash on the disk, then check what survived."""
+    def reboot(self, node: int, *, power: bool) -> Callable[[], None] | None:
+        directory = self.machines[node].directory
+        if directory is None:
+            return None
+        workers = [machine for machine in self.machines if machine.directory is directory]
+        log_nodes = {machine: machine.log_node for machine in workers if machine.running}
+        for machine in log_nodes:
+            self._kill(machine, silent=power)
+        if power:
+            directory.disk.crash(workers[0].chance)
+            directory.reboot()
+            self._worker_checker.rebooted(directory)
+        for machine, log_node in log_nodes.items():
+            self._check_disk(machine, log_node)
+
+        def start() -> None:
+            for machine in workers:
+                self.start(machine.number)
+
+        return start
+
+    def _kill(self, machine: Member, *, silent: bool) -> None:
+        assert machine.process is not None
+        machine.process.crash(silent=silent)
         self.note(machine, "process", "Crashed")
-        node, machine.node = machine.node, None
-        crash_disk(machine, machine.chance)
-        if node is not None:
+        for node in machine.nodes:
             core = core_of(node)
             if core is not None and self.kv is not None:
                 self.kv.crashed(core.me)
-            self._checker.crashed(machine.name, node, machine.memory_disk.seen())
+        machine.node = None
+        machine.worker = None
+        if machine.directory is not None:
+            self._worker_checker.exited(machine.directory)
+
+    def _check_disk(self, machine: Member, crashed: Node | None) -> None:
+        if crashed is not None:
+            self._checker.crashed(machine.name, crashed, machine.memory_disk.seen())
 
     def faulty_member(self, node: int) -> FaultyMember | None:
         machine = self.machines[node]
@@ -459,12 +548,12 @@ class NodesSimulation(Layer):
         )
 
     def transfer(self, to: int) -> None:
-        leader, target = self.leader(), self.machines[to].node
+        leader, target = self.leader(), self.machines[to].log_node
         if leader is not None and target is not None:
-            node = self.machines[leader].node
+            node = self.machines[leader].log_node
             group = node._kernel.log.group if node is not None else None
             assert isinstance(group, MemberGroup)
-            if not self.machines[to].is_client:
+            if not target._kernel.local.never_holds_log:
                 group.consensus.transfer(NodeId(target.id))
 
     def break_link(self, node: int, fault: Fault) -> Callable[[], None] | None:

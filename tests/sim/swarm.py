@@ -29,8 +29,8 @@ KINDS = (
     *("stall", "full", "sync_error"),
     *("transfer", "change"),
 )
-"""All fault kinds except `stop`, `leave`, `link`, `forget`, `hang`, `fuzz`, `operator` and
-`rollout`, which are drawn separately.
+"""All fault kinds except `stop`, `leave`, `link`, `forget`, `hang`, `fuzz`, `reboot`, `operator`
+and `rollout`, which are drawn separately.
 """
 
 SYNC_RARE_FACTOR = 50
@@ -53,6 +53,12 @@ ONE_LINK = 0.3
 
 REGIONAL = 0.25
 """Fraction of runs with two regions."""
+
+SHARING = 0.3
+"""Fraction of the remaining `node` runs in which workers share directories."""
+
+PLATFORM_EVENTS = 0.25
+"""Fraction of `node` runs, other than rollouts, with platform events."""
 
 LEADER = -1
 """Used as a fault's target to select whichever node is leader at the time."""
@@ -199,6 +205,11 @@ class Config(msgspec.Struct, kw_only=True):
     ballast: int = 0
     """The number of large values that a rollout must preserve, or 0 if there is no rollout."""
 
+    hosts: list[int] = []
+    """The host of each node that isn't a client. If empty, no directory is shared."""
+
+    has_platform_events: bool = False
+
     def zone(self, node: int) -> str:
         return self.zones[node] if self.zones else ""
 
@@ -229,12 +240,14 @@ def draw(
     *,
     regional: float = REGIONAL,
     client_faults: bool = True,
+    sharing: float = SHARING,
 ) -> tuple[Config, list[Fault]]:
     """Deterministically derive a configuration and a fault plan from a seed.
 
     Args:
         regional: Fraction of runs with two regions.
         client_faults: Whether `node` runs get extra clients, and faults that target them.
+        sharing: See `SHARING`.
     """
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/swarm")
     config = _config(chance, seed, nodes, seconds, layer)
@@ -275,6 +288,10 @@ def draw(
     if layer == "node" and chance.random() < 0.1:
         config.without_udp = sorted(chance.sample(range(nodes), chance.choice((1, nodes))))
     config.are_clients_behind_nat = layer == "node" and client_faults and chance.random() < 0.5
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/platform events")
+    config.has_platform_events = layer == "node" and chance.random() < PLATFORM_EVENTS
+    if config.has_platform_events:  # Each config write also costs an event and its delivery.
+        config.think_ns = max(config.think_ns, SECOND // 4)
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/operator")
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})
@@ -297,7 +314,35 @@ def draw(
     plan += cuts
     plan += _dropped_connections(Random(f"{seed}/{nodes}/{seconds}/{layer}/forget"), config)
     plan += _departures(Random(f"{seed}/{nodes}/{seconds}/{layer}/leave"), config)
-    return config, plan + _fuzz_faults(Random(f"{seed}/{nodes}/{seconds}/{layer}/fuzz"), config)
+    plan += _fuzz_faults(Random(f"{seed}/{nodes}/{seconds}/{layer}/fuzz"), config)
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/workers")
+    if layer == "node" and config.tail_ns and chance.random() < sharing:
+        plan = _share_directories(chance, config, plan)
+    return config, plan
+
+
+def _share_directories(chance: Random, config: Config, plan: list[Fault]) -> list[Fault]:
+    """Make the nodes workers of one or three hosts, and add kills of workers and of whole hosts."""
+    workers = config.nodes - config.client_nodes
+    hosts = chance.choice((1, 3, 3)) if workers > 3 else 1
+    config.hosts = [n if n < hosts else chance.randrange(hosts) for n in range(workers)]
+    for node, host in enumerate(config.hosts if config.zones else ()):
+        config.zones[node] = config.zones[host]
+    # A worker can't leave on its own behalf, and no process survives its host's failed fsync here.
+    plan = [
+        Fault(fault.at_ns, "stop", fault.what) if fault.kind == "leave" else fault
+        for fault in plan
+        if fault.kind != "sync_error"
+    ]
+    for _ in range(chance.choice((1, 2, 6))):
+        at = chance.randrange(config.tail_ns)
+        what: dict[str, int | list[int]] = {
+            "node": chance.choice((LEADER, *range(workers))),
+            "power": chance.randrange(2),
+            "for_ns": 1 + chance.randrange(min(3 * SECOND, config.tail_ns - at)),
+        }
+        plan.append(Fault(at, chance.choice(("crash", "crash", "reboot")), what))
+    return plan
 
 
 def _operated(config: Config) -> Config:
@@ -369,6 +414,7 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
         tasks_ns=0,
         impatience=0.0,
         has_features=False,
+        has_platform_events=False,
         # Chunks close during the run and outlast it, so new nodes get snapshots that name them.
         events=config.events
         and msgspec.structs.replace(

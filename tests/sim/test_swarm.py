@@ -27,7 +27,7 @@ FIXED = {
     "backend": "external engines can't be simulated; they are tested against real servers",
     "backends": "like `backend`",
     "require_data_dir": "only checks the deployment when a durable bucket is written",
-    "observer": "set for workers that share a directory, which have their own scenario",
+    "observer": "set by `DirectorySharing`, in the runs in which workers share a directory",
     "transfer_rate": "lowered by `draw`, for rollouts only",
     "uncommitted_bytes_max": "reached only with entries of megabytes",
     "catch_up_bytes": "reached only with entries of megabytes",

@@ -103,6 +103,7 @@ class DirectorySharing:
             own.shutdown.write_file = self._siblings.write_file
         own.tasks.spawn(partial(self._follow_siblings, own))
         own.readiness.siblings = self._other_workers
+        own.shutdown.on_coordinate(partial(self.prepare_stop, own))
         if is_observer:
             own.readiness.member = None
             bind, _ = port_ranges(self.member_settings)

@@ -10,6 +10,7 @@ import trio
 from microos._cluster.runtime import Runtime
 from microos._node.node import Node
 from microos._security.user_credential import UserCredential
+from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.gate import Gate
@@ -100,9 +101,20 @@ class NodeMachine(SimulatedMachine):
         self.gate = self.process.gate
         return self.process
 
-    def runtime(self, process: SimulatedProcess, observe: Callable[[str, object], None]) -> Runtime:
-        """Return the simulated runtime for a node in this process."""
-        self.memory_disk.before = self._before
+    def inject_faults(self, disk: MemoryDisk) -> None:
+        """Subject the operations on `disk` to this machine's latency and faults."""
+        disk.before = self._before
+
+    def runtime(
+        self,
+        process: SimulatedProcess,
+        observe: Callable[[str, object], None],
+        disk: Disk | None = None,
+    ) -> Runtime:
+        """Return the simulated runtime for a node in this process, by default on its own disk."""
+        if disk is None:
+            self.inject_faults(self.memory_disk)
+            disk = self.memory_disk.attach()
         credential = None
         if self.user_key:
             credential = UserCredential((), None, process.entropy, self.user_key)
@@ -111,7 +123,7 @@ class NodeMachine(SimulatedMachine):
             random=process.random,
             entropy=process.entropy,
             network=process.network,
-            disk=self.memory_disk.attach(),
+            disk=disk,
             observe=observe,
             simulates_data_path=self.has_data_path,
             user_credential=credential,

@@ -17,7 +17,7 @@ The checker tracks the committed log, so it sees each event as soon as one membe
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Protocol
 
 import msgspec
@@ -34,7 +34,7 @@ from microos.event._group_machine import (
     ResolveFailing,
 )
 from microos.event._machine import ChunkRemoved, PublishEvents, PublishResult
-from microos.event._record import FAILED_GROUP, PARTITIONS, decode_record, key_hash
+from microos.event._record import FAILED_GROUP, PARTITIONS, EventRecord, decode_record, key_hash
 from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
 from microos.raft.composite import ApplyResult
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
@@ -91,9 +91,16 @@ class EventChecker:
 
     Args:
         groups: The oracle's consumer group state machine.
+        on_stored: Called once with each event that is appended to the log.
     """
 
-    def __init__(self, sim: Simulation, groups: GroupMachine) -> None:
+    def __init__(
+        self,
+        sim: Simulation,
+        groups: GroupMachine,
+        on_stored: Callable[[EventRecord], None] = lambda record: None,
+    ) -> None:
+        self._on_stored = on_stored
         self._sim = sim
         self._machine = groups
         self._positions: dict[tuple[str, str], int] = {}
@@ -154,6 +161,7 @@ class EventChecker:
         if position <= self._last:
             return
         self._last = position
+        self._on_stored(record)
         event = _Event(position, key_hash(record.key, position), record.topic)
         self._events[position] = event
         for group in self._groups.values():

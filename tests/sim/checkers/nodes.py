@@ -44,6 +44,7 @@ from tests.sim.checkers.events import EventChecker
 from tests.sim.checkers.kv import KvChecker
 from tests.sim.checkers.linearizability import LoggedOperation, real_time_violation
 from tests.sim.checkers.membership import MembershipChecker
+from tests.sim.checkers.platform_events import PlatformEventChecker
 from tests.sim.checkers.raft import LogChecker
 from tests.sim.checkers.tasks import TaskChecker
 from tests.sim.member import EPOCH
@@ -72,6 +73,7 @@ class NodesChecker(LogChecker):
         holdings: Callable[[], list[HeldLock]],
         gossip: GossipSettings,
         features: FeatureChecker,
+        platform: PlatformEventChecker,
         latest_time: Callable[[], float],
     ) -> None:
         self.ring = OwnershipMachine()
@@ -92,7 +94,8 @@ class NodesChecker(LogChecker):
             TaskAuditMachine(),
         )
         super().__init__(sim, CompositeMachine(EPOCH, machines))
-        self.events = EventChecker(sim, groups)
+        self.platform = platform
+        self.events = EventChecker(sim, groups, platform.stored)
         self.tasks = TaskChecker(sim, self.oracle, tasks, self.events, latest_time)
         self.auth = AuthChecker(sim)
         self.features = features
@@ -120,6 +123,7 @@ class NodesChecker(LogChecker):
     def on_diagnostic(
         self, process: SimulatedProcess, node: Node, source: str, note: object
     ) -> None:
+        self.platform.watch(node)
         if source == "node" and type(note).__name__ == "ClusterEstablished":
             self._clusters[getattr(note, "cluster", "")] = None
             if len(self._clusters) > 1:
@@ -131,6 +135,7 @@ class NodesChecker(LogChecker):
             return
         if isinstance(note, BecameLeader):
             self._elected(process.name, raft, note.term)
+            self.platform.elected(node, note.term)
         elif isinstance(note, CommitAdvanced):
             self._follow(process, node, raft, note.index)
 
@@ -162,6 +167,7 @@ class NodesChecker(LogChecker):
         done = self._commit(name, entry)
         if done is None:
             return
+        self.platform.committed(done)
         self.events.committed(entry, done)
         self.tasks.committed(done)
         if self.kv is not None:
