@@ -724,7 +724,7 @@ def test_a_lease_is_lost_at_its_deadline_even_if_elections_are_slow() -> None:
         async def hold() -> None:
             with suppress(LeaseLostError):
                 async with cluster[owner].sync.lock("ledger", ttl=12.0):
-                    session = next(s for t, s in sessions.items() if t == 12.0)
+                    session = next(s for s in sessions.values() if s.ttl == 12.0)
                     try:
                         while True:
                             ends[:] = [session.deadline]

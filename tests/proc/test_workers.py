@@ -534,6 +534,88 @@ def test_one_worker_outlives_the_crash_of_all_others(machine: Machine) -> None:
         assert node.config.get("prices") == 995
 
 
+LOCKING = """
+import os, sys, threading, time
+import microos, microos.blocking
+
+stock = microos.Service("stock")
+
+
+@stock.task(timeout=600)
+def count() -> None:
+    with microos.blocking.current_node().sync.lock("count"):
+        time.sleep(600)
+
+
+def hold(node, held):
+    with node.sync.lock("ledger"):
+        held.set()
+        time.sleep(600)
+
+
+if __name__ == "__main__":
+    with microos.blocking.open(stock) as node:
+        node.wait_ready()
+        held = threading.Event()
+        threading.Thread(target=hold, args=(node, held), daemon=True).start()
+        held.wait()
+        if sys.argv[1] == "task":
+            node.tasks.enqueue(count)
+            time.sleep(600)
+    print("closed", flush=True)
+    time.sleep(600)
+"""
+
+
+def start_locking(machine: Machine, how: str) -> subprocess.Popen[str]:
+    """Start a worker whose leases would last for far longer than any test waits."""
+    (machine.path / "locking.py").write_text(LOCKING)
+    return machine.start(
+        f"exec python locking.py {how}", data_dir="data", sync__ttl=3600, shutdown__grace_period=0
+    )
+
+
+@pytest.mark.system
+def test_the_locks_of_a_task_are_freed_when_its_child_or_its_worker_dies(machine: Machine) -> None:
+    settings = microos.Settings.local(data_dir=machine.path / "data")
+    with blocking.open(microos.Service("stock"), settings=settings) as node:
+        worker = start_locking(machine, "task")
+        first = eventually(lambda: node.sync.owner("count"), "the task holds its lock")
+        assert first is not None and first.pid != worker.pid
+
+        os.kill(first.pid, signal.SIGKILL)
+        eventually(
+            lambda: (owner := node.sync.owner("count")) and owner.pid != first.pid,
+            "the next attempt holds the lock",
+        )
+
+        worker.kill()
+        eventually(lambda: not node.sync.owners(), "both processes' locks are free")
+
+
+@pytest.mark.system
+def test_only_the_exit_of_a_worker_of_this_very_directory_frees_its_locks(machine: Machine) -> None:
+    def is_held_after_cleanup(directory: str) -> bool:
+        settings = microos.Settings.local(data_dir=machine.path / directory)
+        with blocking.open(microos.Service("stock"), settings=settings) as node:
+            # The member has cleaned up once the registration of an earlier node is gone.
+            workers = machine.path / directory / "workers"
+            eventually(lambda: len([*workers.glob(f"{os.getpid()}-*")]) == 1, "it has cleaned up")
+            node.config.set("probe", 1)
+            return node.sync.owner("ledger") is not None
+
+    worker = start_locking(machine, "close")
+    assert worker.stdout is not None and worker.stdout.readline() == "closed\n"
+    assert all(is_held_after_cleanup("data") for _ in range(2))  # Its thread is still running.
+
+    shutil.copytree(machine.path / "data", machine.path / "copy")
+    assert is_held_after_cleanup("copy")
+
+    worker.kill()
+    worker.wait()
+    assert not is_held_after_cleanup("data")
+
+
 @pytest.mark.system
 @pytest.mark.linux("loopback addresses other than 127.0.0.1")
 def test_each_machine_has_one_vote_however_many_workers_it_runs(machine: Machine) -> None:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import pytest
 import trio
 
-from microos import MicroosError, Node, Service, Settings
+import microos.testing
+from microos import LeaseLostError, MicroosError, Node, Service, Settings, aio
 from microos.sync._lock import Lease, Lock, set_holder
 from microos.testing._sim.machine import PORT
 from microos.testing._sim.process import SimulatedProcess
@@ -205,22 +208,22 @@ def test_a_lock_held_for_another_process_outlives_the_worker() -> None:
 
 
 def test_every_lease_resumes_soon_after_each_quorum_outage() -> None:
-    shop = Shop(0, 1, 2, 0)
+    shop = Shop(0, 1, 2, 0, 1)
     shop.candidates = {3}  # An observer.
 
     async def scenario(cluster: Cluster) -> None:
-        await shop.start(0, 2, 3)
+        await shop.start(0, 1, 2, 3)
         await shop.begin_work(cluster[3])
-        shop.candidates = {1}  # A member, whose lost places in the queues must not block anyone.
-        await shop.start(1)
+        shop.candidates = {4}  # Its lost places in the queues must not block anyone either.
+        await shop.start(4)
 
         for outage in (14.0, 23.0):
             await cluster.sleep(5.0)
             before = dict(shop.starts)
-            cluster.partition([0, 3], [1], [2])
+            cluster.partition([0, 3], [1, 4], [2])
             await cluster.sleep(outage)
             cluster.heal()
-            for number in (1, 3):
+            for number in (3, 4):
                 await cluster[number].config.set("probe", 1, timeout=30.0)
             await shop.expect_restarts(before)
 
@@ -257,3 +260,45 @@ def test_a_lost_leadership_is_given_back_only_after_its_thread_has_returned() ->
     for machine in cluster.machines:
         machine.adapter_factory = SimulatedApplication(machine.machine_clock, "threads").attach  # type: ignore[arg-type]
     cluster.run(scenario)
+
+
+@pytest.mark.parametrize("outage", [9.0, 18.0], ids=["within the TTL", "beyond the TTL"])
+def test_locks_and_cron_of_an_asyncio_application_resume_after_an_outage(outage: float) -> None:
+    shop = Service("shop")
+    ticks: list[None] = []
+
+    @shop.cron("* * * * * *")
+    async def tick() -> None:
+        ticks.append(None)
+
+    async def hold(node: aio.Node, name: str, until: asyncio.Event) -> None:
+        with suppress(LeaseLostError):
+            async with node.sync.lock(name):
+                try:
+                    await until.wait()
+                finally:
+                    await until.wait()  # Losing the lock doesn't end the block.
+
+    @microos.testing.cluster(3, shop, settings=SETTINGS, timeout=200, schedules=True)
+    async def scenario(cluster: microos.testing.Cluster) -> None:
+        node: Any = cluster[0]
+        ends = {"quick": asyncio.Event(), "slow": asyncio.Event()}
+        holders = [asyncio.create_task(hold(node, name, end)) for name, end in ends.items()]
+        await cluster.sleep(2.0)
+        cluster.partition([0], [1], [2])
+        await cluster.sleep(1.0)
+        ends["quick"].set()
+        await cluster.sleep(outage - 1.0)
+        cluster.heal()
+        await node.config.set("probe", 1, timeout=30.0)
+        before = len(ticks)
+
+        await cluster.sleep(PROMPTLY)
+        assert len(ticks) > before
+        assert node.sync.owner("quick") is None
+        assert node.sync.owner("slow") is not None
+        ends["slow"].set()
+        await cluster.wait_until(lambda: node.sync.owner("slow") is None, PROMPTLY)
+        await asyncio.gather(*holders)
+
+    scenario()
