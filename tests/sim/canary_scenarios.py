@@ -915,6 +915,7 @@ def shared_directory(number: int) -> Outcome:
     config, _ = draw(number, 3, 18, "node")
     config = _without_random_faults(config, timeout=0.5)
     config.store = None
+    config.ttl = 2.0
     config.hosts = [0, 0, 0]
     plan = [
         Fault(2 * SECOND, "crash", {"node": 2, "for_ns": SECOND}),
@@ -929,6 +930,7 @@ def platform_events(number: int) -> Outcome:
     config, _ = draw(number, 3, 18, "node")
     config = _without_random_faults(config, timeout=0.5)
     config.store = None
+    config.ttl = 2.0
     config.think_ns = SECOND // 10
     config.has_platform_events = True
     plan = [
