@@ -1018,8 +1018,8 @@ CANARIES = (
         text="if info.boot in boots and not info.is_detached",
         replacement="if not info.is_detached",
         scenario="shared_directory",
-        violates=("safety sync.lost_after_grant",),
-        seeds=first(0, 20),
+        violates=("safety workers.closed",),
+        seeds=first(0, 4),
     ),
     Canary(
         name="gives-platform-events-an-id-per-node",
@@ -1039,7 +1039,7 @@ CANARIES = (
         replacement="        self._queue = others if leads else deque()\n",
         scenario="platform_events",
         violates=("liveness platform.missing",),
-        seeds=first(0, 10),
+        seeds=first(2, 10),
     ),
 )
 

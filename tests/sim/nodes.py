@@ -137,10 +137,10 @@ class NodesSimulation(Layer):
             config.gossip,
             FeatureChecker(self.sim, self.stop_ns),
             PlatformEventChecker(self.sim, self.stop_ns),
+            WorkerChecker(self.sim, lambda: [node._kernel.local.boot for node in self._nodes()]),
             self._latest_time,
         )
         self.directories = {host: SharedDirectory(f"n{host}") for host in config.hosts}
-        self._worker_checker = WorkerChecker(self.sim)
         self.machines = [Member(self, number) for number in range(config.nodes)]
         self._checker.kv = self.kv
         self._link_checker = LinkChecker(self.sim)
@@ -277,7 +277,7 @@ class NodesSimulation(Layer):
         if self.is_operated and self.sim.counts.get("ring.ReplicasLost"):
             self.sim.fail("safety", "operator.replicas", "the operator's actions lost keys")
 
-        self._worker_checker.final(self.directories.values(), self._checker.oracle.sessions())
+        self._checker.workers.final(self.directories.values(), self._checker.oracle.sessions())
         if self.config.has_platform_events:
             self._checker.platform.final(leaders[0], self._nodes(), "sim")
         if self.config.has_features:
@@ -499,7 +499,7 @@ class NodesSimulation(Layer):
         if power:
             directory.disk.crash(workers[0].chance)
             directory.reboot()
-            self._worker_checker.rebooted(directory)
+            self._checker.workers.rebooted(directory)
         for machine, log_node in log_nodes.items():
             self._check_disk(machine, log_node)
 
@@ -520,7 +520,7 @@ class NodesSimulation(Layer):
         machine.node = None
         machine.worker = None
         if machine.directory is not None:
-            self._worker_checker.exited(machine.directory)
+            self._checker.workers.exited(machine.directory)
 
     def _check_disk(self, machine: Member, crashed: Node | None) -> None:
         if crashed is not None:

@@ -47,6 +47,7 @@ from tests.sim.checkers.membership import MembershipChecker
 from tests.sim.checkers.platform_events import PlatformEventChecker
 from tests.sim.checkers.raft import LogChecker
 from tests.sim.checkers.tasks import TaskChecker
+from tests.sim.checkers.workers import WorkerChecker
 from tests.sim.member import EPOCH
 from tests.sim.workloads.node_config import HeldLock, Operation
 from tests.sim.workloads.node_feature import PLAN, FeatureChecker
@@ -74,6 +75,7 @@ class NodesChecker(LogChecker):
         gossip: GossipSettings,
         features: FeatureChecker,
         platform: PlatformEventChecker,
+        workers: WorkerChecker,
         latest_time: Callable[[], float],
     ) -> None:
         self.ring = OwnershipMachine()
@@ -95,6 +97,7 @@ class NodesChecker(LogChecker):
         )
         super().__init__(sim, CompositeMachine(EPOCH, machines))
         self.platform = platform
+        self.workers = workers
         self.events = EventChecker(sim, groups, platform.stored)
         self.tasks = TaskChecker(sim, self.oracle, tasks, self.events, latest_time)
         self.auth = AuthChecker(sim)
@@ -164,6 +167,7 @@ class NodesChecker(LogChecker):
 
     def _first_committed(self, name: str, entry: RaftEntry) -> None:
         queues = {key: [*lock.waiters] for key, lock in self._locks._locks.items()}
+        self.workers.committing(entry, self.oracle.sessions())
         done = self._commit(name, entry)
         if done is None:
             return

@@ -2,6 +2,7 @@
 
 | invariant | meaning |
 |---|---|
+| workers.closed | a session is closed only after its process has exited |
 | workers.member | at the end, a worker runs each directory's member |
 | workers.sessions | at the end, no worker whose exit its directory can prove still has a session |
 | workers.retired | at the end, the members have cleaned up after all workers that have exited |
@@ -9,20 +10,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 
 from microos._base.types import BootId, SessionId
-from microos.raft.sessions import SessionInfo
+from microos.errors import RemoteProtocolError
+from microos.raft.entry import EntryKind, RaftEntry, decode_command
+from microos.raft.sessions import CloseSessions, SessionInfo, decode_system_command
 from microos.testing._sim.simulation import Simulation
 from microos.testing._sim.workers import SharedDirectory
 
 
 class WorkerChecker:
-    """Checks the shared directories of one run."""
+    """Checks the shared directories of one run.
 
-    def __init__(self, sim: Simulation) -> None:
+    Args:
+        running: Returns the boot IDs of the nodes that are running.
+    """
+
+    def __init__(self, sim: Simulation, running: Callable[[], Collection[BootId]]) -> None:
         self._sim = sim
+        self._running = running
         self._exited: dict[BootId, SharedDirectory] = {}
+
+    def committing(self, entry: RaftEntry, sessions: Mapping[SessionId, SessionInfo]) -> None:
+        """Check an entry that the oracle, which has `sessions`, is about to apply."""
+        if entry.kind != EntryKind.COMMAND:
+            return
+        with suppress(RemoteProtocolError):  # A faulty member may have proposed it.
+            command = decode_command(entry.data)
+            body = None if command.machine else decode_system_command(command.body)
+            for id in body.sessions if isinstance(body, CloseSessions) else ():
+                if id in sessions and sessions[id].boot in self._running():
+                    self._sim.fail("safety", "workers.closed", f"session {id} is still in use")
 
     def exited(self, directory: SharedDirectory) -> None:
         """Record that a worker of `directory` has just exited."""
