@@ -233,9 +233,6 @@ def _serve_node(process: ServiceProcess, link: WorkerLink) -> int:
 
 
 def _serve_cluster(process: ServiceProcess, link: WorkerLink) -> int:
-    # Every restart empties the in-memory buckets, which the previous run has already reported.
-    expected = ("ring.owners_decommissioned", "ring.replicas_lost")
-    logging.getLogger(NODE_LOGGER).addFilter(lambda log: not log.getMessage().startswith(expected))
     link.may_start.set()  # The supervisor can't respond while it waits for the fork server.
     return _serve_node(process, link)
 
