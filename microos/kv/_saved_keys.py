@@ -14,7 +14,7 @@ announcement, and the ring starts empty and reports the loss as it does after an
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 
 import trio
@@ -34,6 +34,9 @@ from microos.ring.store import EntryStore
 
 POLL_INTERVAL = 0.02
 """Seconds between checks whether the other workers have saved their keys."""
+
+TIME_SLICE = 0.01
+"""Seconds for which loading may occupy the event loop at a time."""
 
 COMMIT_TIMEOUT = 5.0
 
@@ -147,17 +150,23 @@ class SavedKeys:
             try:
                 for name in names:
                     if not name.endswith(TEMPORARY_SUFFIX):
-                        for _ in merge.add(name, await read_file(disk, name)):
-                            await trio.lowlevel.checkpoint()
+                        await self._run_steps(merge.add(name, await read_file(disk, name)))
             finally:
                 # This must be durable before any key is served. Otherwise a crash could bring back
                 # the files, and with them values that have been deleted in the meantime.
                 for name in names:
                     await disk.remove(name)
                 await disk.sync()
-        for _ in merge.finish():
-            await trio.lowlevel.checkpoint()
+        await self._run_steps(merge.finish())
         return merge
+
+    async def _run_steps(self, steps: Iterator[None]) -> None:
+        """Exhaust `steps`, letting the node's other tasks run now and then."""
+        pause_at = self._clock.now() + TIME_SLICE
+        for _ in steps:
+            if self._clock.now() >= pause_at:
+                await trio.lowlevel.checkpoint()
+                pause_at = self._clock.now() + TIME_SLICE
 
     async def _take_over_ring(self, merge: ReplicaMerge) -> None:
         """Become the only owner of every slot, with the merged store."""

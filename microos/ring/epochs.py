@@ -232,7 +232,7 @@ class FenceSlots(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
     slots: bytes
     """The slots, as a bit set. Those that `SettleSlots` would skip are skipped, and so is any slot
-    that hasn't lost a majority of its current owners for good.
+    in which fewer than a majority of the current owners are decommissioned.
     """
     seen: Revision
     """The ring revision that the proposer based its decision on."""

@@ -193,11 +193,11 @@ class RingPlanner:
     def _on_state(self, state: RingState, now: float) -> None:
         if state.number != self._state.number:
             self._epoch_at = now
-            current = {member.node_id for member in state.members}
+            kept = {member.node_id for member in state.members}
             self._removed.extend(
                 (now, member.domain)
                 for member in self._state.members
-                if member.node_id in self._removing and member.node_id not in current
+                if member.node_id in self._removing and member.node_id not in kept
             )
             self._removing = ()
             self._plan = None
