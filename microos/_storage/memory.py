@@ -135,6 +135,16 @@ class MemoryDisk:
         """Return the contents of each file as a process would read them now."""
         return {name: bytes(inode.seen) for name, inode in sorted(self._names.items())}
 
+    def add(self, name: str, data: bytes) -> None:
+        """Create a file atomically and durably, as a process that hasn't attached the disk.
+
+        Raises:
+            OSError: With ENOSPC, if the file doesn't fit.
+        """
+        if self.full or self.used + len(data) > self.capacity:
+            raise OSError(errno.ENOSPC, "no space left on device", name)
+        self._names[name] = self._durable[name] = _Inode(data)
+
     def restore(self, files: Mapping[str, bytes]) -> None:
         """Detach the process and replace all files, for example with an old backup."""
         self._owner = None

@@ -170,6 +170,9 @@ class SimulatedWorker(WorkerRegistry):
         self._machine.inject_faults(self._shared.disk)
         return disk
 
+    async def write_file(self, name: str, parts: Sequence[bytes]) -> None:
+        await self._atomically(lambda: self._shared.disk.add(name, b"".join(parts)))
+
     async def _atomically(self, function: Callable[[], T], *, may_abandon: bool = False) -> T:
         await trio.lowlevel.cancel_shielded_checkpoint()
         self._require_running()
