@@ -110,7 +110,10 @@ class KvChecker:
                 self._epochs[state.number] = self._sim.now
             before, self.state = self.state, state
             for slot in self._slots:
-                if before.next[slot] and state.current[slot] == before.next[slot]:
+                has_settled = before.next[slot] and state.current[slot] == before.next[slot]
+                # A slot that has really lost its majority may be reset, and has nothing to copy.
+                is_reset = state.resets[slot] != before.resets[slot]
+                if has_settled and not (is_reset and self._lost_until.get(slot) == inf):
                     self._check_new_owners(slot)
             self._find_losses()
 
