@@ -39,6 +39,8 @@ EXEMPT = {
     "_startup/directory_client.py": ("*", "the real control socket of another process"),
     "ring/placement.py": ("_slot_names _slot_order", "caches constant tables"),
     "_base/platform.py": ("*", "the real operating system"),
+    "_base/app_server.py": ("*", "the real application server"),
+    "_startup/supervision.py": ("*", "the real application server"),
     "_base/forks.py": ("*", "real processes"),
     "_execution/portal/": ("*", "real threads; the simulator has its own adapters"),
     "_execution/asyncio_scheduler.py": (

@@ -33,7 +33,7 @@ DRAIN_PATIENCE = 0.5
 
 async def keep_the_site_up() -> None:
     """Have a new worker serve while this one finishes its tasks. Run this during the shutdown."""
-    await trio.sleep(DRAIN_PATIENCE)  # det: never simulated
+    await trio.sleep(DRAIN_PATIENCE)
     with app_server.replacement_running():
         await trio.sleep_forever()
 
@@ -50,11 +50,11 @@ def supervise(node: Any, replace: Callable[[], object]) -> None:
 
 
 async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
-    replaceable_at = time.monotonic() + LIFETIME_MIN  # det: never simulated
+    replaceable_at = time.monotonic() + LIFETIME_MIN
 
     def replace_because(reason: str) -> None:
         log_node_event(record("error", "node.failed", {"reason": reason}))
-        delay = replaceable_at - time.monotonic()  # det: never simulated
+        delay = replaceable_at - time.monotonic()
         timer = threading.Timer(delay, replace)
         timer.daemon = True
         timer.start()

@@ -44,7 +44,7 @@ except ImportError as error:
 __all__ = ["install"]
 __dir__ = dir_of_exports(globals())
 
-PROBE_THREADS = 4
+_PROBE_THREADS = 4
 
 
 def install(app: Starlette, *services: Service, **options: Any) -> None:
@@ -142,15 +142,17 @@ class _ProbeMiddleware:
         path = scope.get("path", "").removeprefix(scope.get("root_path", ""))
         if scope["type"] != "http" or path not in PATHS:
             return await self._app(scope, receive, send)
-        found = await to_thread.run_sync(run_probe, PATHS[path], self._node, limiter=self._threads)
+        found = await to_thread.run_sync(
+            run_probe, PATHS[path], self._get_node, limiter=self._threads
+        )
         await Response(found.body, found.status, found.headers)(scope, receive, send)
 
     @cached_property
     def _threads(self) -> CapacityLimiter:
         """Probes have their own threads, so that slow `def` routes can't delay them."""
-        return CapacityLimiter(PROBE_THREADS)
+        return CapacityLimiter(_PROBE_THREADS)
 
-    def _node(self) -> Any:
+    def _get_node(self) -> Any:
         if self._state.microos is None:
             raise RuntimeError("the application's lifespan isn't running")
         return self._state.microos

@@ -171,8 +171,8 @@ def placement_table(
 
 
 class _FailureDomain(NamedTuple):
-    members: frozenset[int]
-    """Indexes into the sorted member list."""
+    indexes: frozenset[int]
+    """Its members' positions in the sorted member list."""
     per_slot_max: int
 
 
@@ -186,15 +186,15 @@ def _domains_of(
         for prefix in own:
             members.setdefault(prefix, []).append(index)
     domains = {
-        prefix: _FailureDomain(frozenset(indexes), per_slot_max[prefix])
-        for prefix, indexes in members.items()
+        prefix: _FailureDomain(frozenset(found), per_slot_max[prefix])
+        for prefix, found in members.items()
     }
     return [[domains[prefix] for prefix in own] for own in prefixes]
 
 
 def _crowding(domains: Sequence[_FailureDomain], replica_set: Sequence[int]) -> list[bool]:
     """Return whether each of the domains already has its share of a slot's replicas."""
-    return [len(members.intersection(replica_set)) >= limit for members, limit in domains]
+    return [len(indexes.intersection(replica_set)) >= limit for indexes, limit in domains]
 
 
 def replica_quotas(

@@ -97,7 +97,7 @@ class Machine:
     def start(self) -> None:
         # The guide's command, with enough patience for nine workers that start on two cores.
         script = snippet("embedded").replace("shop:app", "faulty_shop:app --no-access-log")
-        script = re.sub(r"--workers \d", "--workers 3 --timeout-worker-healthcheck 60", script)
+        script = re.sub(r"--workers \d", "--workers 3 --timeout-worker-healthcheck 20", script)
         self._server = self.host.spawn(
             self.host.name,
             *("sh", "-ec", f"cd {self.host.disk}\necho $$ > server\n{script}"),
