@@ -1,0 +1,112 @@
+"""Full restarts of machines whose workers share a data directory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+import pytest
+import trio
+
+from microos import Settings
+from microos._telemetry.log_record import record_of
+from microos.kv import Bucket
+from microos.testing._sim.machine import PORT
+from microos.testing._sim.process import SimulatedProcess
+from microos.testing._sim.workers import SharedDirectory, SimulatedWorker
+from tests.sim.scenario import Cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+KEYS = [f"key {number}" for number in range(40)]
+
+
+class Site:
+    """Simulated workers, given as the host of each."""
+
+    def __init__(self, hosts: list[int], settings: Settings, seed: int = 0) -> None:
+        self.cluster = Cluster(len(hosts), settings=settings, first=0, seed=seed)
+        self.directories = {host: SharedDirectory(f"host{host}") for host in hosts}
+        self.warnings: list[str] = []
+        self._workers: dict[int, SimulatedWorker] = {}
+        for machine, host in zip(self.cluster.machines, hosts, strict=True):
+            machine.ip = f"10.0.0.{host + 1}"
+            machine.live = partial(self._live, machine.number, host)  # type: ignore[method-assign]
+
+    async def _live(self, number: int, host: int, process: SimulatedProcess) -> None:
+        machine = self.cluster.machines[number]
+        directory = self.directories[host]
+        seeds = [f"10.0.0.{each + 1}:{PORT}" for each in self.directories]
+        settings = self.cluster.settings.replace(
+            bind=f"{machine.ip}:{PORT}-{PORT + 9}",
+            seeds=seeds if len(seeds) > 1 else (),
+            data_dir=directory.path,
+        )
+        worker = self._workers[number] = SimulatedWorker(directory, machine, self._observe)
+        async with worker.open(settings, []) as machine.node:
+            await trio.sleep_forever()
+
+    def _observe(self, node: object, source: str, event: object) -> None:
+        record = record_of(source, event)
+        if record is not None and record.level in ("warning", "error"):
+            self.warnings.append(record.event)
+
+    def sessions(self, number: int = 0) -> Bucket[str]:
+        return self.cluster[number].kv.bucket("sessions", str)
+
+    async def start(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            self.cluster.start(number)
+            await self.cluster.sleep(0.1)
+
+    async def stop(self, number: int, delay: float) -> None:
+        await self.cluster.sleep(delay)
+        await self._workers[number].stop()
+        self.cluster.crash(number, power=False)
+
+
+def test_two_of_three_machines_with_three_workers_each_return_from_a_power_cut() -> None:
+    site = Site([0, 0, 0, 1, 1, 1, 2, 2, 2], Settings.lan())
+
+    async def scenario(cluster: Cluster) -> None:
+        await site.start(range(9))
+        await cluster.sleep(10.0)
+        await site.sessions().put_many(dict.fromkeys(KEYS, "old"))
+        await cluster.sleep(2.0)
+
+        for number in range(9):
+            cluster.crash(number, silent=number >= 6, power=False)
+        await cluster.sleep(1.0)
+        for directory in site.directories.values():
+            directory.reboot()
+        await site.start(range(6))
+        await cluster.sleep(cluster.settings.ring.replace_after + 5.0)
+
+        assert await site.sessions().get_many(KEYS) == {}
+        await site.sessions().put_many(dict.fromkeys(KEYS, "new"))
+        assert cluster[0].kv.last_loss() is not None
+
+    site.cluster._run(scenario)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("gap", [0.0, 0.12, 0.4])
+def test_workers_keep_their_keys_without_a_warning_however_far_apart_they_stop(gap: float) -> None:
+    """With a gap, the first workers have begun or finished a handover to the later ones."""
+    site = Site([0] * 5, Settings.local())
+
+    async def scenario(cluster: Cluster) -> None:
+        expected: dict[str, str] = {}
+        for generation in ("first", "second", "third"):
+            await site.start(range(5))
+            assert await site.sessions(3).get_many(KEYS) == expected
+            await cluster.sleep(3.0)
+            expected = dict.fromkeys(KEYS, generation)
+            await site.sessions(4).put_many(expected)
+            async with trio.open_nursery() as nursery:
+                for number in range(5):
+                    nursery.start_soon(site.stop, number, number * gap)
+            await cluster.sleep(1.0)
+
+    site.cluster._run(scenario)  # type: ignore[arg-type]
+
+    assert site.warnings == []
