@@ -24,6 +24,7 @@ from microos.ring.planner import PAUSE_REASON
 from microos.ring.quorum import sources_needed
 from microos.ring.reports import RingMemberView
 from microos.ring.ring import ReplicaOwner, Ring
+from microos.ring.saved import current_owners
 
 INTERNAL_PREFIX = b"microos."
 """The name prefix of the internal telemetry buckets, which can be lost without a warning."""
@@ -114,6 +115,14 @@ def recipients_of(kernel: Kernel) -> list[RingMemberView]:
     ]
 
 
+def is_ring_in_directory(kernel: Kernel) -> bool:
+    """Return whether this node has a data directory whose workers own every slot."""
+    if kernel.shutdown.write_file is None:
+        return False
+    nodes = {owner.node_id for owner in current_owners(kernel.ring.current()[0])}
+    return bool(nodes) and nodes <= {kernel.node_id, *kernel.shutdown.siblings}
+
+
 def _still_working(kernel: Kernel) -> list[NodeId]:
     """Return the other stopping members whose application code hasn't finished yet."""
     return [
@@ -149,9 +158,14 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         # must stay up to provide a quorum for each other.
         slots = sum(len(ring.slots_of(owner)) for owner in draining_owners(ring, views))
         description = f"{slots} slots owned by other nodes that are shutting down"
-    if not slots or (not keys and (ring.paused or not kernel.log.has_leader)):
+    if not slots:
         return None
-    if not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
+    # Siblings that seem to be staying may have been told to stop as well. What they then save is
+    # of no use without this node's file, so it mustn't exit while it still owns slots.
+    may_skip = not (recipients and is_ring_in_directory(kernel))
+    if may_skip and not keys and (ring.paused or not kernel.log.has_leader):
+        return None
+    if may_skip and not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
         # The ring can't change without a Raft quorum, but it is still safe to stop if all of this
         # node's data is already replicated to the remaining owners.
         live = {

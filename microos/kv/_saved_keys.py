@@ -14,7 +14,7 @@ announcement, and the ring starts empty and reports the loss as it does after an
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 
 import trio
@@ -26,7 +26,7 @@ from microos._storage.files import TEMPORARY_SUFFIX, read_file, wrap_os_errors
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, StorageError
 from microos.kv._driver import StoreDriver
-from microos.kv._handover import INTERNAL_PREFIX, recipients_of
+from microos.kv._handover import INTERNAL_PREFIX, is_ring_in_directory, recipients_of
 from microos.ring.epochs import RestoreRing
 from microos.ring.ring import SLOTS
 from microos.ring.saved import ReplicaMerge, UnusableReplicasError, current_owners, freeze
@@ -70,15 +70,9 @@ class SavedKeys:
         """Save the replicas if this directory has the whole ring, and return whether it did."""
         kernel = self._kernel
         write_file = kernel.shutdown.write_file
-        if write_file is None or recipients_of(kernel):
+        if write_file is None or recipients_of(kernel) or not is_ring_in_directory(kernel):
             return False
-        siblings: Sequence[str] = ()
-        with suppress(OSError):
-            siblings = await kernel.readiness.siblings()
         ring = kernel.ring.current()[0]
-        nodes = {owner.node_id for owner in current_owners(ring)}
-        if not nodes or not nodes <= {kernel.node_id, *siblings}:
-            return False
         if kernel.ring.owner not in ring.holdings:
             return True  # It has handed everything over to workers that are now saving it.
 
@@ -98,6 +92,7 @@ class SavedKeys:
 
         # Keep the directory locked until all files are there, or its next holder would find an
         # incomplete set and discard it.
+        nodes = {owner.node_id for owner in current_owners(ring)}
         with self._clock.timeout_at(self._clock.now() + kernel.settings.shutdown.stall_timeout):
             while any(
                 view.node_id in nodes and view.is_up and view.stage in ("working", "drained")

@@ -31,6 +31,7 @@ class Site:
         self._workers: dict[int, SimulatedWorker] = {}
         for machine, host in zip(self.cluster.machines, hosts, strict=True):
             machine.ip = f"10.0.0.{host + 1}"
+            machine.machine_clock = self.cluster.machines[hosts.index(host)].machine_clock
             machine.live = partial(self._live, machine.number, host)  # type: ignore[method-assign]
 
     async def _live(self, number: int, host: int, process: SimulatedProcess) -> None:
@@ -49,7 +50,7 @@ class Site:
     def _observe(self, node: object, source: str, event: object) -> None:
         record = record_of(source, event)
         if record is not None and record.level in ("warning", "error"):
-            self.warnings.append(record.event)
+            self.warnings.append(f"{self.cluster.now:.2f} {record.event} {record.fields}")
 
     def sessions(self, number: int = 0) -> Bucket[str]:
         return self.cluster[number].kv.bucket("sessions", str)
@@ -89,9 +90,14 @@ def test_two_of_three_machines_with_three_workers_each_return_from_a_power_cut()
     site.cluster._run(scenario)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("gap", [0.0, 0.12, 0.4])
-def test_workers_keep_their_keys_without_a_warning_however_far_apart_they_stop(gap: float) -> None:
-    """With a gap, the first workers have begun or finished a handover to the later ones."""
+@pytest.mark.parametrize(("gap", "count"), [(0.0, 40), (0.03, 1), (0.12, 40), (0.4, 40)])
+def test_workers_keep_their_keys_without_a_warning_however_far_apart_they_stop(
+    gap: float, count: int
+) -> None:
+    """With a gap, the first workers have begun or finished a handover to the later ones.
+
+    With a single key, some workers have nothing to hand over, but the others need their files.
+    """
     site = Site([0] * 5, Settings.local())
 
     async def scenario(cluster: Cluster) -> None:
@@ -100,7 +106,7 @@ def test_workers_keep_their_keys_without_a_warning_however_far_apart_they_stop(g
             await site.start(range(5))
             assert await site.sessions(3).get_many(KEYS) == expected
             await cluster.sleep(3.0)
-            expected = dict.fromkeys(KEYS, generation)
+            expected = dict.fromkeys(KEYS[:count], generation)
             await site.sessions(4).put_many(expected)
             async with trio.open_nursery() as nursery:
                 for number in range(5):
@@ -109,4 +115,4 @@ def test_workers_keep_their_keys_without_a_warning_however_far_apart_they_stop(g
 
     site.cluster._run(scenario)  # type: ignore[arg-type]
 
-    assert site.warnings == []
+    assert not site.warnings, "\n".join(site.warnings)

@@ -20,6 +20,7 @@ from math import inf
 
 import trio
 
+from microos._base.types import NodeId
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.local_node import LocalNode
@@ -86,6 +87,8 @@ class ShutdownSequence:
         """Set if the node abandoned a handover that could have succeeded."""
         self.has_successor = False
         """Whether a sibling worker will restart this node from its files after it has stopped."""
+        self.siblings: set[NodeId] = set()
+        """The nodes of the workers that share this node's directory, or did and still own keys."""
         self.write_file: Callable[[str, Sequence[bytes]], Awaitable[None]] | None = None
         """Durably writes a file to the data directory, or None if this process has none."""
         if local.settings.data_dir is not None:

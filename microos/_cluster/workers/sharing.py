@@ -234,6 +234,10 @@ class DirectorySharing:
             try:
                 live, ended = await self._siblings.read()
                 self._contemporaries.update(sibling.pid for sibling in live)
+                # A worker that has exited still matters for as long as it owns keys.
+                owners = {owner.node_id for owner in node.ring.current()[0].holdings}
+                node.shutdown.siblings &= owners
+                node.shutdown.siblings |= {sibling.node_id for sibling in live}
                 found = [address for sibling in live for address in sibling.addresses]
                 node.members.update_seeds(
                     [a for a in found if a not in known], [a for a in known if a not in found]

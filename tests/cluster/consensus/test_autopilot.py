@@ -78,6 +78,7 @@ def autopilot(group: Group, members: dict[NodeId, MemberHealth]) -> AutopilotDri
         node_id=A,
         consensus=cast(RaftDriver, group),
         members=lambda: members,
+        count_leaders=lambda: 1,
     )
 
 
