@@ -371,7 +371,13 @@ class NodeTransport:
                 if self._local.user_credential is not None:
                     # A new process may have replaced deleted keys, and our datagrams need those.
                     self._local.user_credential.refresh()
-        self._telemetry.emit("gossip", diagnostic)
+        is_stopping = self.members.health.phase == "draining"
+        if is_stopping and isinstance(diagnostic, MemberDied) and diagnostic.refused:
+            # Nodes that stop together can miss each other's announcements, so this exit may well
+            # have been graceful. Any member that stays reports a real death.
+            self._telemetry.publish(diagnostic)
+        else:
+            self._telemetry.emit("gossip", diagnostic)
 
     async def _exit_as_duplicate(self, original: Address) -> None:
         """Exit without announcing a departure, because the original process is still running."""
