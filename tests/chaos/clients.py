@@ -81,6 +81,7 @@ CHECK_CONCURRENCY = 6
 LONG_TIMEOUT = 5.0
 TIMEOUTS = (0.5, 2.0, LONG_TIMEOUT)
 TTLS = (2.0, 3.0, 5.0)
+DEFAULT_TTL = microos.Settings().sync.ttl
 
 Known = tuple[str | None, int]
 """The value and version of a key, as last read or written by a client."""
@@ -194,9 +195,10 @@ class Clients:
     async def _use_lock(self) -> None:
         held = self._random.choice((0.0, 0.1, 0.5, 4.0))
         key = f"lock/{self._random.randrange(LOCKS)}"
-        await self.lock(
-            key, held, ttl=self._random.choice(TTLS), wait=self._random.choice(TIMEOUTS)
-        )
+        # Renewing short leases costs the leader the same however rarely the clients act.
+        is_short_of_cpu = self._think > 10 * THINK
+        ttl = DEFAULT_TTL if is_short_of_cpu else self._random.choice(TTLS)
+        await self.lock(key, held, ttl=ttl, wait=self._random.choice(TIMEOUTS))
 
     async def _use_call(self) -> None:
         # Some handlers outlast the caller's timeout.
@@ -249,7 +251,8 @@ class Clients:
         """
         todo: list[Callable[[], Awaitable[Operation]]] = []
         todo += [partial(self._run_task, function, deadline) for function in (in_loop, in_child)]
-        todo += [partial(self.lock, f"lock/{share % LOCKS}", 0.0, ttl=5.0, wait=LOCK_WAIT)]
+        lock_key = f"lock/{share % LOCKS}"
+        todo += [partial(self.lock, lock_key, 0.0, ttl=DEFAULT_TTL, wait=LOCK_WAIT)]
         for key in self.long_lived_keys("plain")[share::shares]:
             todo += [partial(self._get_and_put, key)]
         for bucket in self._buckets:
