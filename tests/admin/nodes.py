@@ -253,7 +253,7 @@ class FakeMonitor:
     unready_reason = ""
 
     def readiness(self) -> Readiness:
-        return Readiness(self.unready_reason, self.unready_reason, [])
+        return Readiness(self.unready_reason, self.unready_reason, [], "")
 
     def services(self) -> tuple[ServiceHealth, ...]:
         return ServiceHealth("orders", "passing", 1, 0, 0), ServiceHealth(

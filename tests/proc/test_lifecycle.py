@@ -148,9 +148,10 @@ class Site(Machine):
         response = self._send("GET", f"{self._prefix}/health/{name}", {})
         return (0, "") if response is None else (response.status_code, response.json()["reason"])
 
-    def visit(self) -> int | None:
+    def visit(self) -> int:
+        """Return the number of visits, or 0 if the request failed."""
         response = self._send("POST", "/visits", {"Host": "shop"})
-        return int(response.text) if response and response.is_success else None
+        return int(response.text) if response and response.is_success else 0
 
     def wait_ready(self, workers: int) -> None:
         def is_ready() -> bool:
@@ -190,7 +191,7 @@ def test_a_site_recovers_from_disk_errors_and_from_the_end_of_its_node(
     assert not (site.path / "fail-once").exists()
 
     site.touch("fail-always")
-    assert site.visit() is None
+    assert not site.visit()
     for probe in ("ready", "serving") * 4:  # Whichever worker responds, it knows.
         eventually(lambda: site.probe(probe) == (503, "the node's disk is failing"), probe)  # noqa: B023
     assert site.probe("live") == (200, "")
