@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from traceback import walk_stack
 from types import CodeType, FrameType
 
@@ -80,7 +81,9 @@ class BlockedLoopDetector:
             if time.monotonic() - self._beat > HEARTBEAT_INTERVAL + POLL_INTERVAL:
                 frame = sys._current_frames().get(loop)
                 if frame is not None:
-                    self._culprit = self._handler_in(frame) or self._culprit
+                    # If the loop resumes meanwhile, Python 3.11 can return junk for `f_back`.
+                    with suppress(AttributeError):
+                        self._culprit = self._handler_in(frame) or self._culprit
 
     def _handler_in(self, frame: FrameType) -> tuple[str, str] | None:
         """Return the name and current line of the handler on this frame's stack, if any."""
