@@ -574,7 +574,8 @@ class TaskHandle(Handle, Generic[R]):
         Only `RejectedError` means that the task had no effect.
 
         Args:
-            timeout: Seconds to wait. By default there is no limit.
+            timeout: Seconds to wait. By default there is no limit. Looking up the state of a task
+                that hasn't finished by then can take up to one more second.
 
         Raises:
             UncertainError: If the task hasn't finished in time, which doesn't cancel it, or its

@@ -38,6 +38,7 @@ from microos.errors import (
 )
 from microos.kv._bucket import Bucket
 from microos.sync._lock import Lease
+from microos.task._tasks import RESPONSE_GRACE
 from tests.chaos.checkers import is_final_failure
 from tests.chaos.history import STALL, Operation, Recorder
 from tests.chaos.service import GROUP, TOPIC, in_child, in_loop
@@ -60,7 +61,7 @@ THINK = 0.1
 
 THINK_MAX = 10.0
 
-CPU_WAIT_MAX = 0.3
+CPU_WAIT_MAX = 0.2
 """The fraction of the time that a worker may wait for a CPU before its clients slow down."""
 
 STEP = 0.02
@@ -142,9 +143,10 @@ class Clients:
             before = _cpu_wait()
             await anyio.sleep(1.0)
             if _cpu_wait() - before > CPU_WAIT_MAX:
-                self._think = min(THINK_MAX, self._think * 1.5)
+                self._think = min(THINK_MAX, self._think * 2.0)
             else:
-                self._think = max(THINK, self._think / 1.5)
+                # Speed up slowly, or all workers would overload the machine again together.
+                self._think = max(THINK, self._think / 1.1)
 
     async def _repeat(self, do: Callable[[], Awaitable[object]]) -> None:
         while not self._is_stopping:
@@ -520,7 +522,7 @@ class Clients:
         return operation
 
     async def result(self, key: str, timeout: float) -> Operation:
-        with self._recorder.attempt("result", key, timeout=timeout) as operation:
+        with self._recorder.attempt("result", key, timeout=timeout + RESPONSE_GRACE) as operation:
             operation.value = await self._node.tasks.get(key).result(timeout=timeout)
         return operation
 

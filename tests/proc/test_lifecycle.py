@@ -208,6 +208,25 @@ def test_a_site_recovers_from_disk_errors_and_from_the_end_of_its_node(
     assert eventually(site.visit, "the site works again") > 4
 
 
+def test_a_worker_that_is_replaced_on_a_failing_disk_does_not_stop_the_server(site: Site) -> None:
+    site.open("Flask", "--workers 2")
+    site.wait_ready(2)
+    assert site.visit() == 1
+
+    site.touch("fail-always")
+    old = site.pids()
+    os.kill(site.holder(), signal.SIGKILL)
+    eventually(lambda: site.pids() - old, "a new worker starts")
+    workers = site.pids()
+    assert site.probe("ready")[0] == 503
+    assert "node.takeover_failed" in site.log
+
+    (site.path / "fail-always").unlink()
+    site.wait_ready(2)
+    assert eventually(site.visit, "the site works again") > 1
+    assert site.pids() == workers
+
+
 def test_a_server_without_workers_exits_with_an_error_once_its_log_is_gone(site: Site) -> None:
     server = site.open("FastAPI", "")
     site.wait_ready(1)

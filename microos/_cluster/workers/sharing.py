@@ -146,7 +146,9 @@ class DirectorySharing:
             except (MicroosError, OSError) as error:
                 # Propagate errors that `open` must report, such as a cluster label mismatch or an
                 # incomplete handover.
-                if not own.readiness.is_ready or isinstance(error, ShutdownError):
+                is_disk_failing = isinstance(error, StorageError) and error.reason == "failed"
+                is_fatal = not own.readiness.is_ready and not is_disk_failing
+                if is_fatal or isinstance(error, ShutdownError):
                     raise
                 if str(error) != reported:
                     reported = str(error)

@@ -158,6 +158,11 @@ class SiblingRegistry(WorkerRegistry):
                     if error.reason != "locked" or not live:
                         raise
                 await _in_thread(self._register)
+                if disk is not None and live and not await _in_thread(self._sync):
+                    # Failing to open would make the server stop its other workers too. As an
+                    # observer, this one keeps trying to take the directory over.
+                    await disk.close()
+                    disk = None
             except BaseException:
                 if disk is not None:
                     await disk.close()
@@ -268,11 +273,20 @@ class SiblingRegistry(WorkerRegistry):
         # Pad rather than truncate, so that a kill between two steps can't leave a garbled file.
         os.pwrite(self._file.number, data.ljust(os.fstat(self._file.number).st_size), 0)
         if self._own.is_observer and not self._is_temporary:
-            # After a power loss, this file is the only record that the observer is permanently
-            # gone.
+            # After a power loss, this file proves that the observer is gone. Without it, the ring
+            # only takes longer to recover, so a failing disk needn't keep the worker from starting.
+            self._sync()
+
+    def _sync(self) -> bool:
+        """Make this process's registration durable, and return whether the disk was able to."""
+        assert self._file is not None
+        try:
             platform.sync_file(self._file.number)
             with closing(_UninheritedFile(self._folder)) as folder:
                 platform.sync_file(folder.number)
+        except OSError:
+            return False
+        return True
 
     def _read(self) -> Registrations:
         live: list[WorkerRegistration] = []
