@@ -156,7 +156,9 @@ class StoreGateway:
                     results = await self._driver.execute(begin)
         finally:
             release()
-        return encode(DelegateResponse(ReplicaCode.OK, 0, 0, tuple(map(_pack, results))))
+        # The revision shows the client that this owner knows of any reset of the slots.
+        revision = self._driver.core.ring.revision
+        return encode(DelegateResponse(ReplicaCode.OK, revision, 0, tuple(map(_pack, results))))
 
     async def _list_buckets(self, deadline: float) -> object:
         try:
@@ -205,7 +207,8 @@ class StoreGateway:
             slot = self._require(inner.name, "kv.write", *(() if is_blind else ("kv.read",)))
         except MicroosError as error:
             failure = public_error_name(error), error.reason, str(error)
-            return encode(CoordinateResponse(ReplicaCode.DENIED, 0, 0, b"", *failure))
+            revision = core.ring.revision
+            return encode(CoordinateResponse(ReplicaCode.DENIED, revision, 0, b"", *failure))
         if inner.id is None:
             raise RemoteProtocolError("the request has no ID")
         # Each of the client's data paths numbers its requests separately. Hashing the caller into

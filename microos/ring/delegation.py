@@ -269,7 +269,9 @@ class DelegatingStoreCore(StoreCore):
             return
         results = response.results if isinstance(response, DelegateResponse) else ()
         for each, result in zip_longest(tokens, results[: len(tokens)]):
-            part = None if result is None else DelegateResponse(ReplicaCode.OK, 0, 0, (result,))
+            part = None
+            if response is not None and result is not None:
+                part = DelegateResponse(ReplicaCode.OK, response.revision, 0, (result,))
             super()._on_request_finished(each, part, sent, now)
 
 

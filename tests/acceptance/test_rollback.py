@@ -132,7 +132,7 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
         assert await node.config.set("after", 1, timeout=10.0) == 1
         assert (await node.config.read_latest("price")).value == 10
         assert not node.config.read("price").is_stale
-        await node.kv.bucket("carts", int).put("ann", 1, timeout=10.0)
+        await node.kv.bucket("carts", int).put_many({"ann": 1, "bob": 2}, timeout=10.0)
         assert await cluster[0].kv.bucket("carts", int).get("ann") == 1
         await cluster.wait_until(lambda: seen["key"] == [10, 0, 10], 5.0)
         await cluster.wait_until(lambda: seen["events"] == ["abandoned", "current"], 5.0)

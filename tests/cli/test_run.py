@@ -79,13 +79,12 @@ def test_dev_runs_only_once_in_a_project() -> None:
     assert (ended.returncode, "another `microos dev` is running" in ended.stderr) == (3, True)
 
 
-@pytest.mark.parametrize(("failing", "exit_code"), [(0, 3), (1, 0)])
-def test_only_a_worker_like_one_that_has_started_is_restarted(failing: int, exit_code: int) -> None:
-    with_http, plain = (lambda link: 0), (lambda link: 0)
-    pool = _WorkerPool([Worker("1", with_http), Worker("2", plain), Worker("3", plain)])
+@pytest.mark.parametrize(("event", "exit_code"), [("imported", 3), ("opened", 0)])
+def test_a_worker_is_restarted_only_once_another_has_started(event: str, exit_code: int) -> None:
+    pool = _WorkerPool([Worker(name, len) for name in "12"])  # type: ignore[arg-type]
 
-    pool.on_report(pool.workers[2], "opened", "")
-    pool.on_exit(pool.workers[failing], 3)
+    pool.on_report(pool.workers[1], event, "")
+    pool.on_exit(pool.workers[0], 3)
 
     assert (pool.is_stopping, pool.exit_code) == (bool(exit_code), exit_code)
 
@@ -93,9 +92,9 @@ def test_only_a_worker_like_one_that_has_started_is_restarted(failing: int, exit
 def test_a_sibling_reports_a_worker_that_fails_to_restart() -> None:
     healthy, failing = (Worker(name, len) for name in "12")  # type: ignore[arg-type]
     pool = _WorkerPool([healthy, failing])
+    pool.on_report(healthy, "opened", "")
     healthy.control, received = Pipe()
     with healthy.control, received:
-        pool.on_report(healthy, "opened", "")
         healthy.is_ready = True
 
         pool.on_exit(failing, 1)
