@@ -452,7 +452,10 @@ async def _serving_http(server: Any, node: Any) -> AsyncIterator[None]:
 
     from microos._execution.portal.front_ends import front_ends_of
 
-    features_of(node).kernel.http_address = str(server.address)
+    kernel = features_of(node).kernel
+    kernel.http_address = str(server.address)
+    if not server.is_shared:
+        kernel.console_address = kernel.http_address
     server.start(front_ends_of(node).node_for_threads)
     log_node_event(record("info", "http.listening", {"address": str(server.address)}))
     try:

@@ -76,7 +76,9 @@ class Kernel:
         self.node_id = local.node_id
         self.name = local.name
         self.http_address = ""
-        """The HOST:PORT of the HTTP server that `--http` or `microos console` has started."""
+        """The HOST:PORT that `--http` listens on, which several workers may share."""
+        self.console_address = ""
+        """The HOST:PORT of an HTTP server that only this node runs, as `console_logins` needs."""
         self.console_logins = ConsoleLogins(self.runtime.clock.wall, self.runtime.entropy)
 
         self.tasks = NodeTasks(self.runtime)

@@ -257,6 +257,8 @@ class HttpServer:
     """
 
     def __init__(self, address: Address | socket.socket) -> None:
+        self.is_shared = isinstance(address, socket.socket)
+        """Whether a request to `address` may reach another worker instead."""
         self._socket = address if isinstance(address, socket.socket) else listen(address)
         host, port, *_ = self._socket.getsockname()
         self.address = Address(host, port)

@@ -371,7 +371,9 @@ class FakeNode:
         """Overrides for the fields of `statistics()`."""
         shutdown = SimpleNamespace(leave_confirmed=SimpleNamespace(set=self._confirm_left))
         ring = SimpleNamespace(current=lambda: (self.kv.ring(), None))
-        self._kernel = SimpleNamespace(http_address="", ring=ring, shutdown=shutdown)
+        self._kernel = SimpleNamespace(
+            http_address="", console_address="", ring=ring, shutdown=shutdown
+        )
         self._features = SimpleNamespace(
             kernel=self._kernel,
             calls=SimpleNamespace(start_json=self._start_json),

@@ -299,3 +299,20 @@ def test_the_probes_of_microos_run_describe_all_workers(site: Site) -> None:
         os.kill(pid, signal.SIGKILL)
         eventually(lambda: site.probe("ready")[0] == 503, "the others report it")
         site.wait_ready(2)
+
+
+def test_the_owners_login_works_although_workers_share_the_http_port(site: Site) -> None:
+    site.open("microos run", "--workers 2")
+    site.wait_ready(2)
+
+    # Each request uses a new connection, which any worker could accept on the shared port.
+    for _ in range(20):
+        access = site.call("console")
+        response = httpx.post(
+            f"http://{access['address']}/console/login",
+            headers={"authorization": f"Bearer {access['code']}"},
+            timeout=TIMEOUT,
+            trust_env=False,
+            verify=False,  # There is no TLS, and loading the certificates is slow.
+        )
+        assert response.status_code == 200

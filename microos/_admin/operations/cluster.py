@@ -202,18 +202,30 @@ async def console(
     """
     kernel = features_of(node).kernel
     if url or not caller.is_owner:
-        return ConsoleAccess(kernel.http_address, node.http_token)
-    if not _is_reachable_over_loopback(kernel.http_address):
+        return ConsoleAccess(kernel.http_address or kernel.console_address, node.http_token)
+    # An enforced policy requires an account even of the owner.
+    if api or caller.access.mode == "enforce":
+        if _is_reachable_over_loopback(kernel.http_address):
+            return ConsoleAccess(kernel.http_address, node.http_token)
+        return ConsoleAccess(_own_console_address(node), node.http_token)
+    address = _own_console_address(node)
+    return ConsoleAccess(address, node.http_token, kernel.console_logins.issue_code())
+
+
+def _own_console_address(node: Node) -> str:
+    """Return the address of a server on loopback that only this node runs, starting one if needed.
+
+    A port that workers share won't do, because only this node knows its codes and sessions.
+    """
+    kernel = features_of(node).kernel
+    if not _is_reachable_over_loopback(kernel.console_address):
         # The HTTP layer builds on these operations, so it can't be imported like a lower one.
         servers = import_module("microos.http._console_server")
         try:
-            kernel.http_address = servers.start_console_server(node)
+            kernel.console_address = servers.start_console_server(node)
         except OSError as error:
             raise UnavailableError(f"cannot listen on 127.0.0.1 for HTTP: {error}") from error
-    # An enforced policy requires an account even of the owner.
-    is_read_only = api or caller.access.mode == "enforce"
-    code = "" if is_read_only else kernel.console_logins.issue_code()
-    return ConsoleAccess(kernel.http_address, node.http_token, code)
+    return kernel.console_address
 
 
 def _is_reachable_over_loopback(address: str) -> bool:
