@@ -105,6 +105,7 @@ def test_only_the_owners_browser_makes_changes(
         node.auth.accounts.create("root", secret="correct horse staple", scopes=["microos:admin"])
         node.auth.policy.set_mode("enforce")
         assert change(session) in (401, 403)
+        assert client.get("/api/v1/config/orders", headers=bearer(session)).status_code == 200
     assert "auth.console_opened" in caplog.text
     assert code not in caplog.text
     assert session not in caplog.text
