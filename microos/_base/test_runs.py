@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from contextlib import suppress
 from types import FrameType
 from typing import NamedTuple
 
@@ -50,10 +51,17 @@ def current_test_run() -> RunOrigin | None:
     """
     if _joined:
         return _joined[0]
-    for innermost in sys._current_frames().values():
-        frame: FrameType | None = innermost
+    if any(map(_is_inside_runner, sys._current_frames().values())):
+        return _OWN_ORIGIN
+    return None
+
+
+def _is_inside_runner(innermost: FrameType) -> bool:
+    frame: FrameType | None = innermost
+    # If the frame's thread is running meanwhile, Python 3.11 can return junk for `f_back`.
+    with suppress(AttributeError):
         while frame is not None:
             if frame.f_globals.get("__name__") in RUNNERS:
-                return _OWN_ORIGIN
+                return True
             frame = frame.f_back
-    return None
+    return False
