@@ -313,7 +313,8 @@ class SessionStore(SessionBase):  # type: ignore[misc]
 
     Sessions are stored in the bucket that the Django setting `SESSION_MICROOS_BUCKET` names
     (`django.sessions` by default). They are replicated in memory and never evicted. Set
-    `SESSION_MICROOS_DURABLE = True` if they must survive a restart of the whole cluster.
+    `SESSION_MICROOS_DURABLE = True` if they must survive a crash of the whole cluster, or the
+    simultaneous restart of several machines.
 
     A session is stored under a hash of its key, so reading the bucket isn't enough to hijack it.
 

@@ -294,7 +294,7 @@ def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
     del folder.environment["MICROOS_NODE"]
 
     worker = folder.start(commands(CELERY, "microos run")[0])
-    (enqueue,) = commands(CELERY, "MICROOS_NODE")
+    (enqueue,) = commands(CELERY, "MICROOS_DATA_DIR")
 
     assert eventually(lambda: folder.run(enqueue), "a worker is up") == "ordered 5 of book\n"
     worker.send_signal(signal.SIGTERM)
