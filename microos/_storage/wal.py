@@ -226,6 +226,7 @@ class WriteAheadLog:
                 with wrap_os_errors("the Raft log"):
                     await self._forget_unused_segments()
                     await self._copy_segment()
+                # The caller writes the failed batches again, and with them their term and vote.
                 self._hard_state = self._written
                 self._failed = ""
 

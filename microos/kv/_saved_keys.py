@@ -118,7 +118,7 @@ class SavedKeys:
             merge = await self._load()
             await self._take_over_ring(merge)
         except (UnusableReplicasError, StorageError) as error:
-            kernel.members.adverts.set_has_saved_keys(False)
+            kernel.members.adverts.withdraw_saved_keys()
             log_event(
                 kernel.telemetry.emit,
                 "warning",

@@ -134,8 +134,9 @@ class RingMembership:
         """Announce how far this node's shutdown has come."""
         self._announce(stage=stage)
 
-    def set_has_saved_keys(self, has_saved_keys: bool) -> None:
-        self._announce(has_saved_keys=has_saved_keys)
+    def withdraw_saved_keys(self) -> None:
+        """Announce that this node won't restore the ring after all."""
+        self._announce(has_saved_keys=False)
 
     def set_in_sync_epoch(self, epoch: int) -> None:
         """Announce that all of this node's replicas are in sync as of a ring epoch."""
