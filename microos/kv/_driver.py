@@ -12,6 +12,7 @@ The simulator's `cores` layer runs this driver on its event heap (`tests/sim/sto
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
@@ -41,7 +42,12 @@ from microos.kv._coordinator import (
     StoreCoordinator,
     stopped_error,
 )
-from microos.kv._handover import draining_owners, handover_backlog, missing_replicas
+from microos.kv._handover import (
+    draining_owners,
+    handover_backlog,
+    missing_replicas,
+    wait_for_last_epoch,
+)
 from microos.kv._path_store import WRITER_BYTES, PathStore, StoreView
 from microos.kv._watches import KeyWatches
 from microos.ring.core import (
@@ -128,6 +134,7 @@ class StoreDriver(StoreCoordinator):
             kernel.tasks.on_start(self._run)
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
             self.hand_over_on_stop()
+            kernel.shutdown.on_stop(partial(wait_for_last_epoch, kernel))
         kernel.machines.on_history_replaced(self._reset)
         kernel.telemetry.add_queues(self._queues)
         kernel.telemetry.add_queues(self.updates.queues)

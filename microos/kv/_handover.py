@@ -11,6 +11,7 @@ others' application code has finished too, and saves them if it can (`_saved_key
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from microos._base import limits
 from microos._base.types import NodeId
@@ -18,6 +19,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import health_of
 from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
 from microos._cluster.shutdown.handover import HandoverBacklog
+from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.ring.core import StoreCore
 from microos.ring.planner import PAUSE_REASON
@@ -134,6 +136,23 @@ def _still_working(kernel: Kernel) -> list[NodeId]:
         and health_of(member).phase == "draining"
         and advert_of(member).stage in ("", "working")
     ]
+
+
+async def wait_for_last_epoch(kernel: Kernel, deadline: float) -> None:
+    """Keep a stopping node that owns no slots yet from missing an epoch that gives it some.
+
+    The leader may propose one until it hears that the node is stopping. If the node were gone by
+    then, those slots could lack a quorum until the next epoch. No data depends on this wait.
+    """
+    ring = kernel.ring.current()[0]
+    if not ring.number or kernel.ring.owner in ring.holdings or not recipients_of(kernel):
+        return
+    clock = kernel.runtime.clock
+    settings = kernel.settings.ring
+    with clock.timeout_at(deadline), kernel.quorum_probe.until_cluster_gone():
+        await clock.sleep_until(clock.now() + settings.batch_window)  # Gossip is much faster.
+        with suppress(MicroosError):
+            await kernel.log.barrier(timeout=settings.batch_window_max)
 
 
 def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:

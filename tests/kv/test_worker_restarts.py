@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from microos import Settings
+from microos._node.internals import features_of
 from microos._telemetry.log_record import record_of
 from microos.kv import Bucket
 from microos.testing._sim.machine import PORT
@@ -112,6 +113,32 @@ def test_workers_keep_their_keys_without_a_warning_however_far_apart_they_stop(
                 for number in range(5):
                     nursery.start_soon(site.stop, number, number * gap)
             await cluster.sleep(1.0)
+
+    site.cluster._run(scenario)  # type: ignore[arg-type]
+
+    assert not site.warnings, "\n".join(site.warnings)
+
+
+def test_a_worker_that_stops_just_as_the_ring_admits_it_causes_no_errors() -> None:
+    """gunicorn's `--max-requests` recycles a worker that soon if requests are waiting for it."""
+    site = Site([0, 0], Settings.local())
+
+    async def scenario(cluster: Cluster) -> None:
+        await site.start([0])
+        await site.sessions().put("key", "value")
+        await cluster.sleep(2.0)
+        leader = features_of(cluster[0]).kernel.ring
+        admitted = trio.Event()
+        leader.on_change(admitted.set)
+
+        await site.start([1])
+        await admitted.wait()
+        newcomer = features_of(cluster[1]).kernel.ring
+        assert newcomer.owner not in newcomer.current()[0].holdings
+        await site.stop(1, 0.0)
+
+        for key in KEYS:
+            await site.sessions().put(key, "value")
 
     site.cluster._run(scenario)  # type: ignore[arg-type]
 
