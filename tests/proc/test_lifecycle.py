@@ -7,7 +7,7 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -236,6 +236,22 @@ def test_a_server_without_workers_exits_with_an_error_once_its_log_is_gone(site:
 
     assert server.wait(2 * TIMEOUT) == 1
     assert "was deleted" in site.log
+
+
+@pytest.mark.parametrize("lose", [shutil.rmtree, lambda path: path.rename(f"{path}.old")])
+def test_all_workers_start_over_together_once_their_directory_is_gone(
+    site: Site, lose: Callable[[Path], object]
+) -> None:
+    """A worker that carried on would form one cluster, and the workers that start later another."""
+    site.open("Flask", "--workers 2", shutdown__stall_timeout=300)
+    site.wait_ready(2)
+    assert [site.visit() for _ in range(3)] == [1, 2, 3]
+
+    lose(site.path / "data")
+
+    eventually(lambda: site.log.count("node.failed") == 2, "both workers notice")
+    site.wait_ready(2)
+    assert [site.visit() for _ in range(3)] == [1, 2, 3]
 
 
 @pytest.mark.parametrize(("host", "is_taken_over"), [("FastAPI", False), ("Flask", True)])

@@ -30,6 +30,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._cluster.workers.registry import (
     REPLACEMENT_STARTUP,
+    Registrations,
     WorkerRegistration,
     WorkerRegistry,
 )
@@ -164,18 +165,30 @@ class DirectorySharing:
     async def _is_directory_retired(self, own: Kernel) -> bool:
         """Return whether the member must stay down, and if so, pass its fate on to `own`."""
         try:
-            live, ended = await self._siblings.read()
+            live, ended = await self._read_or_fail(own)
         except FileNotFoundError:
-            live, ended = [], {}
-        if self._siblings.others(live) == live:
-            # A takeover would create a new cluster, which this worker's node could never join.
-            own.readiness.fail(f"{self._siblings.directory} was deleted while it was in use")
             return True
         departures = [each for each in (*live, *ended.values()) if each and each.has_left]
         if any(each.pid in self._contemporaries for each in departures):
             own.shutdown.leave_confirmed.set()
             return True
         return False
+
+    async def _read_or_fail(self, node: Kernel) -> Registrations:
+        """Return the registrations, or fail `node` if this worker's own is no longer among them.
+
+        Whoever locks the directory next creates a new cluster, which `node` could never join.
+
+        Raises:
+            FileNotFoundError: If the directory has been deleted, moved or replaced.
+        """
+        with suppress(FileNotFoundError):
+            live, ended = await self._siblings.read()
+            if self._siblings.others(live) != live:
+                return live, ended
+        reason = f"{self._siblings.directory} was deleted or moved while it was in use"
+        node.readiness.fail(reason)
+        raise FileNotFoundError(reason)
 
     async def _hold_directory(self, own: Kernel) -> None:
         try:
@@ -234,7 +247,7 @@ class DirectorySharing:
         while True:
             changed = trio.Event()
             try:
-                live, ended = await self._siblings.read()
+                live, ended = await self._read_or_fail(node)
                 self._contemporaries.update(sibling.pid for sibling in live)
                 # A worker that has exited still matters for as long as it owns keys.
                 owners = {owner.node_id for owner in node.ring.current()[0].holdings}
@@ -305,7 +318,7 @@ class DirectorySharing:
         # remaining worker must not wait for one.
         is_replaced = len(self._contemporaries) > 1 and siblings.is_being_recycled()
         with suppress(OSError):
-            while own.readiness.is_ready:
+            while own.readiness.is_ready and not own.readiness.failed.is_set():
                 waited = clock.now() - started_at
                 if waited >= max(own.settings.shutdown.stall_timeout, REPLACEMENT_STARTUP):
                     return
