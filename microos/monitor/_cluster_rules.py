@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from microos._base import limits
-from microos._base.types import is_untrusted, region_of
+from microos._base.types import is_loopback_host, is_untrusted, region_of
 from microos._telemetry.log_record import LogRecord
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
 from microos.monitor._findings import Finding, Level, format_names
@@ -399,7 +399,8 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "start nodes with a data directory, which will replace them as voters: "
             f"{snapshot.join_command}",
         )
-    zones = [node.advert.zone for node in voters]
+    # A zone defaults to the node's host. A cluster on loopback isn't meant to outlive its machine.
+    zones = [node.advert.zone for node in voters if not is_loopback_host(node.advert.zone)]
     regions = [region_of(zone) for zone in zones if "/" in zone]
     if len({region_of(node.advert.zone) for node in snapshot.nodes}) == 1:
         regions = []  # A single-region cluster isn't expected to survive a regional outage.
