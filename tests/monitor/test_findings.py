@@ -330,11 +330,12 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
 @pytest.mark.parametrize(
     ("size", "ending", "data", "is_lost"),
     [
-        (1, "stop", "kept", True),
+        (1, "stop", "kept", False),  # A node that is the whole ring saves its keys.
+        (1, "power loss", "kept", True),
         (3, "stop", "kept", True),
         (3, "power loss", "kept", True),
         (2, "rolling restart", "kept", False),
-        (1, "stop", "deleted", False),
+        (1, "power loss", "deleted", False),
     ],
 )
 def test_doctor_reports_a_loss_of_application_data_in_memory(

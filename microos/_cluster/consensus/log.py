@@ -24,11 +24,9 @@ from microos._cluster.statistics import names_of
 from microos._cluster.telemetry import NodeTelemetry
 from microos._telemetry.durations import SpanDurations
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UnavailableError
-from microos.raft.composite import SYSTEM
 from microos.raft.entry import Configuration
-from microos.raft.machine import CommandRejected, TypedMachine
+from microos.raft.machine import TypedMachine
 from microos.raft.quorum import failure_tolerance
-from microos.raft.sessions import CloseSessions, decode_system_result
 
 if TYPE_CHECKING:
     from microos._cluster.consensus.member.group import MemberGroup
@@ -206,15 +204,9 @@ class ReplicatedLog:
         deadline = self._clock.now() + timeout
         await self.barrier(timeout=timeout)  # This node may not have seen the latest sessions.
         sessions = (await self.wait_joined(deadline)).sessions
-        if not sessions.left_by(boots):
-            return
-        own = await sessions.get(self._local.settings.sync.command_ttl, deadline)
-        # Look the IDs up only now. If the history is replaced from here on, they may come to mean
-        # other sessions, but `own` then can't be used either.
-        command = encode(CloseSessions(sessions.left_by(boots)))
-        result = decode_system_result(await sessions.submit(SYSTEM, command, own, deadline))
-        if isinstance(result, CommandRejected):
-            raise result.to_error()
+        if sessions.left_by(boots):
+            own = await sessions.get(self._local.settings.sync.command_ttl, deadline)
+            await sessions.close_left_by(boots, own, deadline)
 
     async def barrier(self, *, timeout: float) -> None:
         """Wait until this node has applied everything committed before the call (read index).

@@ -208,6 +208,17 @@ class SessionManager:
         known = self._machines.sessions().items()
         return tuple(id for id, info in known if info.boot in boots and not info.is_detached)
 
+    async def close_left_by(
+        self, boots: Collection[BootId], own: NodeSession, deadline: float
+    ) -> None:
+        """Close the sessions of exited processes, with a command in the session `own`."""
+        # The IDs are looked up only once `own` exists. If the history is replaced from here on,
+        # they may come to mean other sessions, but `own` then can't be used either.
+        command = encode(CloseSessions(self.left_by(boots)))
+        result = decode_system_result(await self.submit(SYSTEM, command, own, deadline))
+        if isinstance(result, CommandRejected):
+            raise result.to_error()
+
     def is_in_log(self, session: NodeSession) -> bool:
         """Return whether the replicated state still has one of this node's sessions."""
         info = self._machines.sessions().get(session.id)
