@@ -144,7 +144,8 @@ def _belongs_to_a_server(directory: Path) -> bool:
     from microos._net.local import NAME, listener_pid
 
     if workers := live_workers(directory):
-        return all(each.services and each.pid != os.getpid() for each in workers)
+        is_open_here = any(each.pid == os.getpid() for each in workers)
+        return not is_open_here and any(each.services for each in workers)
     return listener_pid(directory / NAME) not in (None, os.getpid())
 
 

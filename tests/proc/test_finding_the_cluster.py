@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -189,3 +189,18 @@ def test_a_client_follows_the_directory_to_another_port(tmp_path: Path) -> None:
                 time.sleep(0.05)
     finally:
         client.close()
+
+
+def test_a_script_in_the_directory_lets_the_application_start(tmp_path: Path) -> None:
+    settings = microos.Settings.local(data_dir=tmp_path / "data")
+    with ExitStack() as script:
+        node = script.enter_context(microos.blocking.open(settings=settings))
+        node.wait_ready(TIMEOUT)
+        node.kv.bucket("shelves", durable=True).put("book", 1)
+
+        with serving(tmp_path, "shop") as address:
+            assert address
+            script.close()
+
+            with microos.blocking.open(settings=settings, client=True) as client:
+                assert client.kv.bucket("shelves", durable=True).get("book") == 1

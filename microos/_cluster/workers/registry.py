@@ -54,6 +54,9 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
 
         The two workers' secrets and services must overlap but needn't be identical, because old and
         new workers run side by side while a deployment rotates a secret or adds a service.
+
+        A process without services fits any application. It may be a script that found the directory
+        free during a restart, and it must not keep the application from starting again.
         """
         if other.network != self.network:
             return "that process runs on another machine or in another container"
@@ -61,7 +64,7 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
             return f"that process belongs to cluster {other.cluster!r}, not {self.cluster!r}"
         if not _overlap(other.secrets, self.secrets):
             return "that process uses a different cluster secret"
-        if not _overlap(other.services, self.services):
+        if other.services and self.services and not _overlap(other.services, self.services):
             return (
                 f"that process runs a different application (services {list(other.services)}, "
                 f"expected {list(self.services)})"
