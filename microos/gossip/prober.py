@@ -291,7 +291,9 @@ class Prober:
 
     def _mark_blocked(self, node_id: NodeId, now: float) -> None:
         state = self._state
-        if not self._has_warned:
+        # One missed datagram is no reason to blame a firewall: the member may be busy or stopping.
+        is_repeated = any(state.table.entries[each].is_live for each in state.udp_blocked)
+        if is_repeated and not self._has_warned:
             self._has_warned = True
             state.out.emit(diagnostics.UdpBlocked(node_id))
         if node_id not in state.udp_blocked and state.repairs.start(now):

@@ -298,3 +298,20 @@ def test_a_leaf_that_starts_to_serve_joins_the_ring() -> None:
         assert not noted(cluster, *ACCUSATIONS, UdpBlocked)
 
     run_cluster(scenario, 4, first=3)
+
+
+def test_one_probe_without_udp_is_not_blamed_on_a_firewall() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(5.0)
+
+        cluster.block_udp([0, 1], [0, 1])
+        await cluster.sleep(0.9 * cluster.settings.gossip.probe_interval)
+        cluster.hub.udp_blocked.clear()
+        await cluster.sleep(5.0)
+        assert not noted(cluster, UdpBlocked)
+
+        cluster.block_udp([0, 1], [0, 1])
+        await cluster.wait_until(lambda: len(noted(cluster, UdpBlocked)) == 2, 10.0)
+
+    run_cluster(scenario, 2)
