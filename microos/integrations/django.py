@@ -417,12 +417,15 @@ class ProbeMiddleware:
         if probe is None:
             return self._get_response(request)
         if self._is_async:
-            return sync_to_async(_probe_response, thread_sensitive=False)(probe)
-        return _probe_response(probe)
+            return sync_to_async(_probe_response, thread_sensitive=False)(request, probe)
+        return _probe_response(request, probe)
 
 
-def _probe_response(probe: str) -> HttpResponse:
+def _probe_response(request: HttpRequest, probe: str) -> HttpResponse:
     found = run_probe(probe, process_node)
-    response = HttpResponse(found.body, status=found.status, headers=found.headers)
+    # Django leaves it to the server to drop the body, and gunicorn warns each time that it does.
+    body = b"" if request.method == "HEAD" else found.body
+    response = HttpResponse(body, status=found.status, headers=found.headers)
+    response["Content-Length"] = len(found.body)
     response._has_been_logged = True  # Django would mail each failing probe to the `ADMINS`.
     return response

@@ -22,7 +22,7 @@ from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends import base, locmem
 from django.db import connection
 from django.http import HttpRequest, HttpResponse
-from django.test import AsyncClient, Client, override_settings
+from django.test import AsyncClient, Client, RequestFactory, override_settings
 from django.urls import path
 from django.views.decorators.cache import cache_page
 from hypothesis import example, given
@@ -31,7 +31,7 @@ from hypothesis import strategies as st
 import microos
 from microos import aio, blocking
 from microos._execution.current_node import using_node
-from microos.integrations.django import MicroosCache, SessionStore
+from microos.integrations.django import MicroosCache, ProbeMiddleware, SessionStore
 from tests.integrations.django_project import configure_django
 from tests.proc.processes import TIMEOUT, eventually
 from tests.servers.caches import private
@@ -374,3 +374,14 @@ def test_cached_pages_and_sessions_work_under_wsgi_and_asgi() -> None:
     a, b, c, d, *visits = asyncio.run(main())
 
     assert (a == b != c == d, visits) == (True, [b"1", b"2"])
+
+
+def test_a_probe_has_no_body_in_response_to_head(node: blocking.Node) -> None:
+    middleware = ProbeMiddleware(lambda request: HttpResponse(status=404))
+
+    with using_node(node):
+        get = middleware(RequestFactory().get("/microos/health/live"))
+        head = middleware(RequestFactory().head("/microos/health/live"))
+
+    assert (head.status_code, head.content) == (200, b"")
+    assert head["Content-Length"] == str(len(get.content))
