@@ -20,6 +20,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from microos._base.test_runs import current_test_run
 from microos._base.types import is_loopback_host, parse_address
 from microos._startup.isolation import without_application
 from microos.errors import SettingsError
@@ -40,6 +41,8 @@ class Destination:
     """
     witnesses: tuple[str, ...] = ()
     """The nodes that `node` names beside the seeds, which must belong to the same cluster."""
+    is_stray: bool = False
+    """Whether this is a script that names no cluster, and so starts one that ends with it."""
 
 
 def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> Destination:
@@ -74,7 +77,12 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
         _check_relative_path(settings.data_dir)
         if is_script and _belongs_to_a_server(settings.data_dir):
             return Destination(as_client, _directory(settings))
-    return Destination(settings)
+        return Destination(settings)
+
+    # With a fixed port, other nodes may be about to join. A test often only checks what is queued.
+    expects_others = port_ranges(settings)[0].first or settings.bootstrap != "seeds"
+    is_stray = is_script and not expects_others and current_test_run() is None
+    return Destination(settings, is_stray=is_stray)
 
 
 def is_directory(node: str) -> bool:

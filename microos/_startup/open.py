@@ -181,6 +181,8 @@ class _OpenRequest:
     connect_timeout: float
     witnesses: Sequence[str]
     """The nodes that must belong to the cluster of the seeds (`destination.py`)."""
+    is_stray: bool
+    """Whether the node is a script's, and no setting names its cluster (`destination.py`)."""
     may_share: bool
     """Whether the application's other processes may share the node's directory."""
     key_store: OpenKeyStore | None
@@ -259,6 +261,7 @@ def opener(
             must_connect=destination.nodes is not None,
             connect_timeout=connect_timeout,
             witnesses=destination.witnesses,
+            is_stray=destination.is_stray,
             may_share=may_share,
             key_store=key_store,
             credential_dir=credential_dir,
@@ -371,6 +374,7 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             features = features_of(node)
             kernel = features.kernel
             clock.run_timers_with(kernel.tasks.spawn)
+            features.task_store.is_stray = request.is_stray
             if not current.nodes:
                 names = [(service.name, service.version) for service in services]
                 identify(node.name, names[0] if names else None)

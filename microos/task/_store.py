@@ -48,6 +48,8 @@ class TaskStore:
         """Empty unless this node stores the Raft log."""
         self.changed = trio.Event()
         """Set and replaced whenever the state machine changes."""
+        self.is_stray = False
+        """Whether this is a script that named no cluster, and has therefore started its own."""
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
         self._watchers: dict[Hashable, dict[trio.Event, None]] = {}

@@ -30,6 +30,7 @@ from microos.errors import (
     ConflictError,
     LimitError,
     MicroosError,
+    NoMemberError,
     RejectedError,
     RemoteError,
     RemoteProtocolError,
@@ -170,6 +171,8 @@ class Tasks(Handle):
 
         Raises:
             NoQuorumError: If there is no leader, so the task wasn't stored.
+            NoMemberError: If this is a script that has joined no cluster, where nothing would ever
+                run the task.
             UncertainError: If the task may or may not have been stored. It is safe to retry with
                 the ID in `error.facts["id"]`.
             ConflictError: If `id` belongs to another function of the same service.
@@ -275,6 +278,12 @@ class Tasks(Handle):
         name = contract.name
         id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
+        if self._store.is_stray and len(self._kernel.members.all()) == 1:
+            raise NoMemberError(
+                f"task {name} would be lost, because this process provides no services and hasn't "
+                "joined a cluster; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
+                "application, or open the node with client=True"
+            )
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
             request = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
             try:

@@ -204,3 +204,15 @@ def test_a_script_in_the_directory_lets_the_application_start(tmp_path: Path) ->
 
             with microos.blocking.open(settings=settings, client=True) as client:
                 assert client.kv.bucket("shelves", durable=True).get("book") == 1
+
+
+def test_a_script_that_names_no_cluster_cannot_enqueue(tmp_path: Path) -> None:
+    script = """
+import microos.blocking
+with microos.blocking.open() as node:
+    node.tasks.enqueue(microos.remote("web.ship", returns=str))
+"""
+    ended = run(tmp_path, "-c", script)
+
+    assert ended.returncode == 1
+    assert "NoMemberError: task web.ship would be lost" in ended.stderr
