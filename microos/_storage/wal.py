@@ -302,8 +302,12 @@ class WriteAheadLog:
         old, offset = self._file, self._offset
         assert old is not None
         new = await self._prepare_segment(self._sequence + 1, batch_crc(data), room)
-        await old.write([data], offset, sync=True)
-        await self._use_segment(new)
+        try:
+            await old.write([data], offset, sync=True)
+            await self._use_segment(new)
+        except OSError:
+            await new.file.close()
+            raise
         with suppress(OSError):
             await old.close()
 

@@ -335,7 +335,7 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
         (3, "stop", "kept", True),
         (3, "power loss", "kept", True),
         (2, "rolling restart", "kept", False),
-        (1, "power loss", "deleted", False),
+        (1, "stop", "deleted", False),
     ],
 )
 def test_doctor_reports_a_loss_of_application_data_in_memory(

@@ -65,10 +65,11 @@ from microos._cluster.consensus.sessions.session import NodeSession, abandoned_e
 from microos._net.wire import Channel
 from microos._telemetry.log_record import log_event
 from microos.errors import NoQuorumError, OverloadedError, UnavailableError, UncertainError
-from microos.raft.composite import CompositeMachine, MachineRestored
+from microos.raft.composite import SYSTEM, CompositeMachine, MachineRestored
 from microos.raft.entry import LogCommand
 from microos.raft.machine import CommandRejected
 from microos.raft.sessions import (
+    CloseSessions,
     OpenSession,
     OpenSessionResult,
     SessionEnded,
