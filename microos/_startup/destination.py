@@ -17,6 +17,7 @@ find a private cluster or another project's. The command line applies the same t
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -41,8 +42,8 @@ class Destination:
     """
     witnesses: tuple[str, ...] = ()
     """The nodes that `node` names beside the seeds, which must belong to the same cluster."""
-    is_stray: bool = False
-    """Whether this is a script that names no cluster, and so starts one that ends with it."""
+    is_stray: Callable[[], bool] = lambda: False
+    """Returns whether this is a script in a cluster that no application has ever served."""
 
 
 def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> Destination:
@@ -77,12 +78,18 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
         _check_relative_path(settings.data_dir)
         if is_script and _belongs_to_a_server(settings.data_dir):
             return Destination(as_client, _directory(settings))
-        return Destination(settings)
 
     # With a fixed port, other nodes may be about to join. A test often only checks what is queued.
     expects_others = port_ranges(settings)[0].first or settings.bootstrap != "seeds"
-    is_stray = is_script and not expects_others and current_test_run() is None
-    return Destination(settings, is_stray=is_stray)
+    if not is_script or expects_others or current_test_run() is not None:
+        return Destination(settings)
+    if settings.data_dir is None:
+        return Destination(settings, is_stray=lambda: True)
+    # The path may be misspelled, or relative to the wrong directory, as under cron.
+    from microos._cluster.workers.siblings import SERVED
+
+    marker = settings.data_dir.absolute() / SERVED
+    return Destination(settings, is_stray=lambda: not marker.exists())
 
 
 def is_directory(node: str) -> bool:

@@ -181,8 +181,8 @@ class _OpenRequest:
     connect_timeout: float
     witnesses: Sequence[str]
     """The nodes that must belong to the cluster of the seeds (`destination.py`)."""
-    is_stray: bool
-    """Whether the node is a script's, and no setting names its cluster (`destination.py`)."""
+    is_stray: Callable[[], bool]
+    """See `Destination.is_stray`."""
     may_share: bool
     """Whether the application's other processes may share the node's directory."""
     key_store: OpenKeyStore | None

@@ -383,7 +383,8 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "",
             "a single failure would make config changes and locks unavailable: only "
             f"{format_names(snapshot.own.voters)} can vote",
-            f"to survive one, start nodes until there are three voters: {snapshot.join_command}",
+            "to survive one, run on three machines (see docs/deployment.md), or add daemons until "
+            f"there are three voters: {snapshot.join_command}",
         )
     if names := [node.name for node in voters if not node.advert.durable]:
         # Durable buckets can end up on diskless voters after a restore, or after all nodes with a

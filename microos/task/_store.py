@@ -4,7 +4,7 @@ operation ─▶ batched with this node's concurrent operations ─▶ one comma
 lookup    ─▶ query, on this node or on a member
 """
 
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -48,8 +48,8 @@ class TaskStore:
         """Empty unless this node stores the Raft log."""
         self.changed = trio.Event()
         """Set and replaced whenever the state machine changes."""
-        self.is_stray = False
-        """Whether this is a script that named no cluster, and has therefore started its own."""
+        self.is_stray: Callable[[], bool] = lambda: False
+        """Returns whether this is a script in a cluster that no application has ever served."""
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
         self._watchers: dict[Hashable, dict[trio.Event, None]] = {}

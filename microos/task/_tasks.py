@@ -278,10 +278,14 @@ class Tasks(Handle):
         name = contract.name
         id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
-        if self._store.is_stray and len(self._kernel.members.all()) == 1:
+        if len(self._kernel.members.all()) == 1 and self._store.is_stray():
+            data_dir = self._kernel.settings.data_dir
+            problem = "hasn't joined a cluster"
+            if data_dir is not None:
+                problem = f"no application has ever run in {data_dir.absolute()}"
             raise NoMemberError(
-                f"task {name} would be lost, because this process provides no services and hasn't "
-                "joined a cluster; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
+                f"task {name} would be lost, because this process provides no services and "
+                f"{problem}; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
                 "application, or open the node with client=True"
             )
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:

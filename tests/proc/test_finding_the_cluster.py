@@ -212,7 +212,13 @@ import microos.blocking
 with microos.blocking.open() as node:
     node.tasks.enqueue(microos.remote("web.ship", returns=str))
 """
-    ended = run(tmp_path, "-c", script)
+    misspelled = {"data_dir": "dta"}
+    for variables in ({}, misspelled, misspelled):  # The directory exists the second time.
+        ended = run(tmp_path, "-c", script, **variables)
 
-    assert ended.returncode == 1
-    assert "NoMemberError: task web.ship would be lost" in ended.stderr
+        assert ended.returncode == 1
+        assert "NoMemberError: task web.ship would be lost" in ended.stderr
+
+    serve = "import microos.blocking as b, microos\nwith b.open(microos.Service('web')): pass"
+    for code in (serve, script):
+        assert run(tmp_path, "-c", code, data_dir="data").returncode == 0

@@ -1,6 +1,7 @@
 """How the processes that share a directory locate it and discover each other.
 
     DIRECTORY/lock                 held by the process that runs the directory's member
+    DIRECTORY/served               exists once a process with services has used the directory
     DIRECTORY/workers/             locked briefly to read or change the files below
     DIRECTORY/workers/PID-RANDOM   a process's `WorkerRegistration`, locked while its node is open
     DIRECTORY/keys-BOOT            a worker's in-memory keys, between a stop and the next start
@@ -51,6 +52,8 @@ from microos.settings import Settings
 from microos.settings._settings import port_ranges
 
 T = TypeVar("T")
+
+SERVED = "served"
 
 TEST_RUNNERS = ("django.test.runner", "nose2.plugins.mp", "unittest_parallel")
 """Test runner modules, whose child processes look like workers but must not share a cluster."""
@@ -266,6 +269,8 @@ class SiblingRegistry(WorkerRegistry):
         fingerprint = lock_fingerprint(self._file.number).decode()
         self._own = msgspec.structs.replace(self._own, fingerprint=fingerprint)
         self._write()
+        if self._own.services:
+            (self.directory / SERVED).touch(0o600)
 
     def _write(self) -> None:
         assert self._file is not None
