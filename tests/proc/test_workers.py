@@ -473,11 +473,11 @@ def test_no_book_is_sold_twice_while_workers_come_and_go(machine: Machine, name:
     server.send_signal(signal.SIGHUP)
     check(3 if command.startswith("gunicorn") else 4, without=old)  # It rereads `--workers`.
 
-    # In-memory data doesn't survive a full stop, but its bucket must work again.
+    # In-memory data survives a full stop. After a crash it is gone, but its bucket must work again.
     server.terminate()
     server.wait(TIMEOUT)
     server = serve(3)
-    check(3, title="")
+    check(3)
     old = set(machine.workers())
     os.killpg(server.pid, signal.SIGKILL)
     eventually(lambda: not machine.workers(), "all workers exit")
