@@ -152,7 +152,7 @@ def test_a_starting_node_does_not_log_old_changes_as_new() -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_lost_replicas_are_an_error_unless_the_node_has_always_been_alone(nodes: int) -> None:
+def test_replicas_that_a_crash_loses_are_an_error(nodes: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster[0].kv._wait_ready()
@@ -166,7 +166,7 @@ def test_lost_replicas_are_an_error_unless_the_node_has_always_been_alone(nodes:
         for node in cluster.nodes:
             await node.kv._wait_ready()
 
-        assert any(isinstance(n.what, ReplicasLost) for n in cluster.notes) == (nodes > 1)
+        assert any(isinstance(n.what, ReplicasLost) for n in cluster.notes)
 
     run_cluster(scenario, nodes, seeds=1)
 
