@@ -400,9 +400,9 @@ class ProbeMiddleware:
         >>> MIDDLEWARE = ["microos.integrations.django.ProbeMiddleware"]
     """
 
-    sync_capable = True
+    sync_capable: bool = True
     """Tells Django that this middleware works under WSGI."""
-    async_capable = True
+    async_capable: bool = True
     """Tells Django that this middleware works under ASGI."""
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
