@@ -157,7 +157,9 @@ async def wait_for_last_epoch(kernel: Kernel, deadline: float) -> None:
 
 def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     """Return what a draining node must still hand over, or None if it is safe to stop."""
-    ring, views, store = core.ring, kernel.members.adverts.views(), core.replica.store
+    ring = core.ring
+    store = core.replica.store
+    views = kernel.members.adverts.views()
     recipients = recipients_of(kernel)
     keys = store.count_values() - store.count_values(INTERNAL_PREFIX)
     slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign

@@ -74,7 +74,8 @@ def test_only_the_owners_browser_makes_changes(
     caplog.set_level(logging.INFO, "microos")
     assert not ask(node.address, SECRET)["code"], "only the Unix socket proves ownership"
     access = ask(tmp_path)
-    code, origin = access["code"], f"http://{access['address']}"
+    code = access["code"]
+    origin = f"http://{access['address']}"
     attacks = [
         {"host": "rebound.example"},
         {"origin": "http://evil.example", "x-microos-console": "1"},

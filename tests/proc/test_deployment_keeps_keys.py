@@ -17,7 +17,9 @@ DEPLOYMENT = """
 import json, logging, signal, time
 
 logging.basicConfig(level="INFO", format="%(levelname)s %(message)s")
-count, generation, crashes = int(sys.argv[1]), sys.argv[2], sys.argv[3] == "True"
+count = int(sys.argv[1])
+generation = sys.argv[2]
+crashes = sys.argv[3] == "True"
 keys = [str(number) for number in range(200)]
 barrier = multiprocessing.Barrier(count)
 shop = microos.Service("shop")

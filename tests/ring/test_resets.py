@@ -28,7 +28,8 @@ def reset_to_abc(harness: Harness) -> None:
 def test_a_replica_stores_no_write_that_is_based_on_an_older_ring() -> None:
     harness = Harness("a", "axy", up="abc")
     reset_to_abc(harness)
-    slot, replica = harness.slot, harness.core.replica
+    slot = harness.slot
+    replica = harness.core.replica
 
     replica.serve(KeyWriteRequest(replica.me.boot, 1, 1, slot, NAME, entry(1)), harness.now)
     replica.serve(MultiWriteRequest(replica.me.boot, 1, 1, ((slot, NAME, entry(1)),)), harness.now)

@@ -548,7 +548,8 @@ class NodesSimulation(Layer):
         )
 
     def transfer(self, to: int) -> None:
-        leader, target = self.leader(), self.machines[to].log_node
+        leader = self.leader()
+        target = self.machines[to].log_node
         if leader is not None and target is not None:
             node = self.machines[leader].log_node
             group = node._kernel.log.group if node is not None else None
