@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import inspect
 import json
+import pkgutil
 import re
 import subprocess
 import sys
@@ -116,12 +117,15 @@ def test_a_package_offers_only_its_exports(name: str) -> None:
     assert {each for each in defined if each[0] != "_"} <= {*module.__all__}
     if hasattr(module, "__path__"):
         public = {each.rpartition(".")[2] for each in INTEGRATIONS if each.startswith(f"{name}.")}
+        if name == "microos.integrations.django":
+            public = {"apps", "management"}  # Django looks for these names.
         assert {each for each in vars(module) if each[0].isalpha()} <= {*module.__all__, *public}
-        files = [path.stem for path in Path(module.__path__[0]).glob("*.py")]
+        files = [each.name for each in pkgutil.iter_modules(module.__path__)]
         assert {file for file in files if file[0] != "_"} == public
 
 
 def test_every_public_name_has_a_docstring() -> None:
+    exported = exports()  # This imports the modules that are searched below.
     documented = {
         name
         for module in list(sys.modules)
@@ -131,7 +135,7 @@ def test_every_public_name_has_a_docstring() -> None:
     }
     missing = [
         name
-        for name, value in exports().items()
+        for name, value in exported.items()
         if not (
             value.__doc__
             if inspect.isclass(value) or inspect.isfunction(value)

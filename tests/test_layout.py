@@ -71,6 +71,8 @@ def test_modules_have_no_import_cycles() -> None:
 def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
     importers: dict[tuple[str, str], set[str]] = {}
     for path in MODULES:
+        if module(path).startswith("microos.integrations.django."):
+            continue  # None of them can be imported before the package has checked for Django.
         for top in {name.split(".")[0] for name in imports(path)}:
             if top not in sys.stdlib_module_names | REQUIRED | {"microos"}:
                 package = module(path) if module(path) in INTEGRATIONS else unit(path)

@@ -1,0 +1,1 @@
+"""The app's management commands, under the name that Django looks for."""
