@@ -43,6 +43,12 @@ def npm_package(name: str) -> Path:
     return directory.resolve() if directory.is_dir() else missing(name)
 
 
+def source_distribution(name: str) -> Path:
+    """Return the directory of an unpacked sdist, or call `missing` if it hasn't been fetched."""
+    directory = SERVERS / "sources" / name
+    return directory.resolve() if directory.is_dir() else missing(f"the source of {name}")
+
+
 def missing(name: str) -> NoReturn:
     """Skip the test because a server is missing. Under `make test-all`, fail it instead."""
     reason = f"{name} is not installed; run tests/servers/fetch"
