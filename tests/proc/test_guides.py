@@ -18,6 +18,7 @@ import pytest
 
 import microos
 from microos import blocking
+from tests.environments import clean_environment, environment_with
 from tests.proc.processes import TIMEOUT, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -77,6 +78,8 @@ def commands(guide: str, program: str) -> list[str]:
 class Folder:
     """A working directory that contains a guide's files and runs its commands.
 
+    The commands find only microos itself, until `install` adds what a guide names.
+
     Args:
         node: The seed address for client nodes.
     """
@@ -86,11 +89,15 @@ class Folder:
         self._port = str(free_port())
         self.environment = {
             **os.environ,
-            "PATH": f"{BIN}:{os.environ['PATH']}",
+            **environment_with().variables,
             "MICROOS_NODE": node,
             "PYTHONPATH": str(path),
         }
         self._started: list[subprocess.Popen[bytes]] = []
+
+    def install(self, page: str, *sections: str) -> None:
+        """Follow a page's `pip install` commands, as `clean_environment` does."""
+        self.environment |= clean_environment(page, *sections).variables
 
     def write(self, files: dict[str, str]) -> None:
         for name, code in files.items():
@@ -188,10 +195,14 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
     observer: blocking.Node,
 ) -> None:
     if guide:
+        folder.install(f"docs/guides/{guide}")
+        if "uvloop" in options:  # The guide doesn't need it, but many deployments have it.
+            folder.environment |= environment_with("microos[fastapi,http]", "uvloop").variables
         folder.write({n: c for n, c in blocks(guide, "python").items() if n.endswith(".py")})
         command, request = commands(guide, program)[0], commands(guide, "curl")[0]
         folder.environment["MICROOS_CLIENT"] = "true"  # `test_workers.py` covers embedded mode.
     else:
+        folder.environment |= environment_with("aiohttp").variables
         folder.write({"shop.py": AIOHTTP})
         command, request = program, "curl -X POST localhost:8000/orders/book"
     before = clients(observer)
@@ -216,6 +227,7 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
 
 
 def test_the_readme_example_keeps_its_stock_across_a_restart(folder: Folder) -> None:
+    folder.install("README.md")
     folder.write(blocks("../../README.md", "python"))
     [serve] = commands("../../README.md", "MICROOS_DATA_DIR=data uvicorn")
     orders = commands("../../README.md", "curl")
@@ -239,6 +251,7 @@ def test_the_readme_example_keeps_its_stock_across_a_restart(folder: Folder) -> 
 def test_the_fastapi_guides_test_leaves_the_servers_data_alone(
     page: str, folder: Folder, tmp_path: Path
 ) -> None:
+    folder.install("docs/guides/fastapi.md", "Testing your application")
     folder.write(blocks("fastapi.md", "python") | blocks(page, "python"))
     folder.environment["MICROOS_DATA_DIR"] = str(tmp_path / "data")
 
@@ -270,6 +283,7 @@ class OrderTest(SimpleTestCase):
 
 @pytest.mark.system
 def test_django_commands_are_clients_and_its_tests_are_isolated(folder: Folder) -> None:
+    folder.install("docs/guides/django.md")
     files = blocks("django.md", "python")
     shop = files["shop.py"].replace("microos.blocking.lazy(", "lazy_node(")
     folder.write({"shop.py": f"from cluster import lazy_node\n{shop}", "manage.py": MANAGE})
@@ -290,6 +304,7 @@ def test_django_commands_are_clients_and_its_tests_are_isolated(folder: Folder) 
 
 
 def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
+    folder.install("docs/coming-from/celery.md")
     folder.write(blocks(CELERY, "python"))
     del folder.environment["MICROOS_NODE"]
 
@@ -302,6 +317,7 @@ def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
 
 
 def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -> None:
+    folder.install("docs/coming-from/celery.md", "Running both during a migration")
     folder.write(blocks(CELERY, "python"))
     # Use Celery's file system broker instead of Redis, with one directory for input and output.
     folder.run("mkdir data_in && ln -s data_in data_out")
@@ -326,6 +342,7 @@ def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -
 
 
 def test_the_trio_application_runs_until_sigterm(folder: Folder) -> None:
+    folder.install("docs/guides/trio.md")
     folder.write(blocks("trio.md", "python"))
     del folder.environment["MICROOS_NODE"]
 
@@ -338,6 +355,12 @@ def test_the_trio_application_runs_until_sigterm(folder: Folder) -> None:
 
 
 def test_the_tests_of_the_guide_pass(folder: Folder) -> None:
+    folder.install(
+        "docs/guides/testing.md",
+        "Authentication and authorization",
+        "Delayed tasks and cron schedules",
+        "Real processes and whole applications",
+    )
     tests = blocks("testing.md", "python")
     folder.write({**tests, "shop.py": blocks("flask.md", "python")["shop.py"]})
 
@@ -414,6 +437,7 @@ PATCHES = {
 @pytest.mark.parametrize("library", PATCHES)
 @pytest.mark.linux("epoll")
 def test_a_process_without_epoll_names_the_alternatives(library: str, folder: Folder) -> None:
+    folder.environment |= environment_with("gevent").variables
     folder.write(
         {"shop.py": f"{PATCHES[library]}\nimport microos.blocking\nmicroos.blocking.open()"}
     )
