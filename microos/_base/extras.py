@@ -12,7 +12,7 @@ REQUIREMENTS = {
     "cassandra": ["cassandra-driver>=3.29.2"],
     "cli": ["click>=8.1", "rich>=14"],
     "cron": ["cronsim>=2.7", "tzdata>=2024.1"],
-    "dev": ["watchfiles>=1"],
+    "dev": ["watchfiles>=1", "werkzeug>=3"],
     "django": ["django>=5"],
     "elasticsearch": ["elasticsearch>=7.17"],
     "fastapi": ["fastapi>=0.115"],

@@ -2,7 +2,7 @@
 
     supervisor ─┬─ cluster    the data directory, the only vote and the console; never reloaded
                 ├─ services   one process each ┐ members that hold no data, so that restarting
-                └─ apps       uvicorn workers  ┘ all of them at once loses nothing
+                └─ apps       web servers      ┘ all of them at once loses nothing
 
 A process imports its code immediately, but starts only once the cluster is ready and the previous
 generation has exited. Apps stop before the services and start after them, and the supervisor owns
@@ -26,7 +26,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from importlib.util import cache_from_source, find_spec
-from inspect import iscoroutinefunction, isfunction
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Annotated, Any
@@ -35,10 +34,10 @@ import msgspec
 
 from microos._base.extras import missing_extra
 from microos._base.types import Address
+from microos._cli.dev_app import serve_app
 from microos._cli.exits import USAGE, report_error
-from microos._cli.importing import TargetImportError, import_target, split_target
+from microos._cli.importing import split_target
 from microos._cli.run import WORKERS_MAX, ServiceProcess
-from microos._cli.signals import STOP_SIGNALS, signal_handlers
 from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exit, exit_soon
 from microos._net.local import DEV_ADDRESS_FILE
 from microos.auth._new_secret import generate_secret
@@ -237,50 +236,10 @@ def _serve_cluster(process: ServiceProcess, link: WorkerLink) -> int:
     return _serve_node(process, link)
 
 
-def _is_app(found: Any) -> bool:
-    return callable(found) and not isinstance(found, type)
-
-
-def _serve_app(target: str, listener: socket.socket, grace_period: float, link: WorkerLink) -> int:
-    """Serve an ASGI or WSGI application or, if it can't be imported, the reason why."""
-    import uvicorn  # Only these workers need it.
-
+def _serve_app(target: str, listener: socket.socket, settings: Settings, link: WorkerLink) -> int:
     link.on_orphaned = exit_soon
-    listener.set_inheritable(False)
     _start_logging()
-    event = "ready"
-    try:
-        app = import_target(target, "an ASGI or WSGI application", _is_app)
-    except (SettingsError, TargetImportError) as error:
-        reason = "".join(error.errors) + "\n" if isinstance(error, SettingsError) else str(error)
-        sys.stderr.write(reason)
-        app, event = partial(_respond_with_error, reason.encode(errors="replace")), "broken"
-
-    class Server(uvicorn.Server):
-        async def main_loop(self) -> None:
-            link.report(event)
-            await super().main_loop()
-
-    is_asgi = iscoroutinefunction(app if isfunction(app) else app.__call__)
-    server = Server(
-        uvicorn.Config(
-            app,
-            interface="asgi3" if is_asgi else "wsgi",
-            log_config=None,
-            timeout_graceful_shutdown=grace_period,  # type: ignore[arg-type]
-        )
-    )
-    link.report("imported")
-    link.may_start.wait()
-    # uvicorn raises the signal again when it returns, which would kill a `blocking.lazy` node.
-    with signal_handlers(dict.fromkeys(STOP_SIGNALS, server.handle_exit)):
-        server.run([listener])
-    return 0 if server.started else 1
-
-
-def _respond_with_error(body: bytes, environment: Any, start_response: Any) -> list[bytes]:
-    start_response("500 Internal Server Error", [("Content-Type", "text/plain; charset=utf-8")])
-    return [body]
+    return serve_app(target, listener, settings, link)
 
 
 class _AppWorker(Worker):
@@ -357,14 +316,14 @@ class _DevSupervisor(Supervisor):
         workers, listeners, urls = [], {}, {}
         labels = _labels([*project.services, *(each.app for each in project.apps)])
         for target in project.services:
-            process = ServiceProcess([target], settings, _start_logging)
+            process = ServiceProcess([target], settings, _start_logging, waits_for_schedules=True)
             workers.append(Worker(labels[target], partial(_serve_node, process), "forkserver"))
         for each in project.apps:
             key, name = each.port or each.app, labels[each.app]
             listener = listeners[key] = self._listeners.get(key) or _listen(each)
             urls[name] = f"http://{HOST}:{listener.getsockname()[1]}"
             names = [f"{name}.{n + 1}" for n in range(each.workers)] if each.workers > 1 else [name]
-            serve = partial(_serve_app, each.app, listener, settings.shutdown.grace_period)
+            serve = partial(_serve_app, each.app, listener, settings)
             workers += (_AppWorker(name, serve, "forkserver") for name in names)
         for key in self._listeners.keys() - listeners.keys():
             self._listeners[key].close()
@@ -451,7 +410,9 @@ class _DevSupervisor(Supervisor):
     def on_report(self, worker: Worker, event: str, detail: str) -> None:
         if event == "imported" and worker is not self._cluster:
             self._waiting.append(worker)
-        elif event == "broken":
+        elif event == "broken" and not worker.is_stopping:
+            for line in detail.splitlines():
+                self._print(worker.name, line.encode(errors="replace"))
             self._say(f"{worker.name} failed to start; waiting for a change")
         elif event == "ready" and worker is self._cluster and not self._has_cluster:
             self._has_cluster = True

@@ -15,7 +15,7 @@ MODULES = """
     microos._cluster.workers.siblings microos.monitor._platform_events
     microos.auth._auth microos.db._databases microos.event._events microos.event._log
     microos.kv._kv microos.ring.core microos.task._tasks microos.task._inspector
-    microos.integrations.fastapi pydantic.v1 sqlalchemy uvicorn
+    microos.integrations.fastapi pydantic.v1 sqlalchemy uvicorn microos._cli.dev_wsgi
 """
 
 gc.disable()

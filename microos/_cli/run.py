@@ -31,7 +31,7 @@ from microos._cli.supervisor import (
     describe_exit,
     exit_soon,
 )
-from microos._node.internals import features_of
+from microos._node.internals import features_of, wait_running
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, SettingsError
 from microos.http._listener import listen
@@ -158,6 +158,8 @@ class ServiceProcess:
     http: Address | socket.socket | None = None
     may_share: bool = True
     """Whether sibling processes may be workers that share the data directory."""
+    waits_for_schedules: bool = False
+    """Whether the process is only ready once its schedules are in force (see `wait_running`)."""
 
     def __call__(self, link: WorkerLink | None) -> int:
         self.start_logging()
@@ -202,7 +204,7 @@ class ServiceProcess:
 
         async def on_open(node: Node) -> None:
             async def report_ready() -> None:
-                await node.wait_ready()
+                await (wait_running(node) if self.waits_for_schedules else node.wait_ready())
                 if names:
                     fields = {"services": ",".join(names), "front_end": front_end}
                     log_node_event(record("info", "service.ready", fields))

@@ -20,3 +20,15 @@ def features_of(node: Node) -> Features:
 def record_exit(node: Node, error: BaseException | None) -> None:
     """Let the node tell the cluster which exception, if any, ended the `open` block."""
     node._features.kernel.members.health.record_exit(error)
+
+
+async def wait_running(node: Node) -> None:
+    """Wait until a node is ready, and the cluster follows its schedules.
+
+    `Node.wait_ready` can't wait for the latter, because during a rolling deployment, the previous
+    version's schedules stay in force until that version has stopped.
+    """
+    from microos.task._cron_ticker import wait_in_force  # It imports trio.
+
+    await node.wait_ready()
+    await wait_in_force(node._features.task_inspector, node._features.host.schedules())

@@ -15,6 +15,7 @@ ticks that its predecessor left behind, and its own expression never applies ret
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import islice
 
 import msgspec
@@ -36,6 +37,7 @@ from microos.task._record import TIME_MAX
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
 
 TIMEOUT = 5.0
+POLL_INTERVAL = 0.05
 RETRY_BACKOFF = Backoff(0.1, 5.0)
 
 SILENT_FAILURES = 3
@@ -57,11 +59,28 @@ def schedule_tasks(
     """Return a leader task for each schedule, so that one node at a time runs it."""
     tasks: list[BoundLeaderTask] = []
     for endpoint, each in declared:
-        catch_up = min(each.catch_up, TIME_MAX - 1)
-        spec = ScheduleSpec(each.expression, each.timezone, each.overlap, catch_up)
-        run = _Ticker(inspector, endpoint, spec).run
+        run = _Ticker(inspector, endpoint, _spec_of(each)).run
         tasks.append((LeaderTask(endpoint.name.rpartition(".")[0], endpoint.function, run), run))
     return tasks
+
+
+async def wait_in_force(
+    inspector: TaskInspector, declared: Iterable[tuple[Endpoint, CronSchedule]]
+) -> None:
+    """Wait until these declarations are the stored ones, so that every later tick counts."""
+    clock = inspector.kernel.runtime.clock
+    for endpoint, each in declared:
+        while True:
+            with suppress(UnavailableError, UncertainError):
+                stored = (await inspector.read_schedule(endpoint.name, TIMEOUT)).schedule
+                if stored and stored.spec == _spec_of(each):
+                    break
+            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+
+
+def _spec_of(schedule: CronSchedule) -> ScheduleSpec:
+    catch_up = min(schedule.catch_up, TIME_MAX - 1)
+    return ScheduleSpec(schedule.expression, schedule.timezone, schedule.overlap, catch_up)
 
 
 class _Ticker:

@@ -24,6 +24,7 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any
 from unittest.mock import patch
+from urllib.request import ProxyHandler, build_opener
 
 import microos
 import microos.aio
@@ -158,7 +159,11 @@ def check_dev(node: Node) -> None:
     """`microos dev` starts a project, and reloads it when a file changes."""
     project = Path("project")
     project.mkdir()
-    (project / "pyproject.toml").write_text('[tool.microos.dev]\nservices = ["app:service"]\n')
+    port = free_port()
+    (project / "pyproject.toml").write_text(
+        '[tool.microos.dev]\nservices = ["app:service"]\n'
+        f'apps = [{{ app = "wsgiref.simple_server:demo_app", port = {port} }}]\n'
+    )
     source = "import microos, pathlib\nservice = microos.Service('app')\npathlib.Path({!r}).touch()"
     module = project / "app.py"
     module.write_text(source.format("../started"))
@@ -174,6 +179,10 @@ def check_dev(node: Node) -> None:
         try:
             eventually(Path("started").exists, "the project has started", timeout=TIMEOUT)
             eventually(edit_takes_effect, "the project has been reloaded", timeout=TIMEOUT)
+            with build_opener(ProxyHandler({})).open(
+                f"http://127.0.0.1:{port}", timeout=TIMEOUT
+            ) as response:
+                assert response.read().startswith(b"Hello world!")
         finally:
             process.terminate()
 

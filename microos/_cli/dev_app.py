@@ -1,0 +1,132 @@
+"""The main function of a process in which `microos dev` serves a web application.
+
+import ─▶ wait for permission ─▶ serve requests ─▶ stop
+                                   └─▶ open the nodes ─▶ wait for them ─▶ report "ready"
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial
+from importlib.util import find_spec
+from inspect import iscoroutinefunction
+from typing import Any
+
+from microos._base.extras import missing_extra
+from microos._cli.importing import TargetImportError, format_failure, import_target
+from microos._cli.signals import STOP_SIGNALS, signal_handlers
+from microos._cli.supervisor import WorkerLink
+from microos._execution.current_node import lazy_nodes, nodes
+from microos.errors import SettingsError
+from microos.settings import Settings
+
+
+def serve_app(target: str, listener: socket.socket, settings: Settings, link: WorkerLink) -> int:
+    """Serve an ASGI or WSGI application or, if it can't be imported, the reason why."""
+    listener.set_inheritable(False)
+    on_serving: Callable[[], None]
+    try:
+        app = _load(target, settings)
+        on_serving = threading.Thread(target=_report_when_ready, args=(link,), daemon=True).start
+    except (SettingsError, TargetImportError) as error:
+        reason = "\n".join(error.errors) + "\n" if isinstance(error, SettingsError) else str(error)
+        app = partial(_respond_with_error, reason.encode(errors="replace"))
+        sys.stderr.write(reason)
+        on_serving = partial(link.report, "broken")
+    link.report("imported")
+    link.may_start.wait()
+    serve = _serve_asgi if _is_asgi(app) else _serve_wsgi
+    return serve(app, listener, settings.shutdown.grace_period, on_serving)
+
+
+def _load(target: str, settings: Settings) -> Any:
+    app = import_target(target, "an ASGI or WSGI application", _is_app)
+    if not _is_asgi(app) and not find_spec("werkzeug"):
+        raise SettingsError([missing_extra("serving a WSGI application", "dev")])
+    return _with_static_files(app)
+
+
+def _is_app(found: Any) -> bool:
+    return callable(found) and not isinstance(found, type)
+
+
+def _is_asgi(app: Any) -> bool:
+    return iscoroutinefunction(app) or iscoroutinefunction(app.__call__)
+
+
+def _with_static_files(app: Any) -> Any:
+    """Serve a Django project's static files whenever `runserver` would."""
+    if "django.contrib.staticfiles" not in sys.modules:
+        return app
+    from django.apps import apps
+    from django.conf import settings
+    from django.contrib.staticfiles.handlers import ASGIStaticFilesHandler, StaticFilesHandler
+
+    is_installed = apps.ready and apps.is_installed("django.contrib.staticfiles")
+    if not (is_installed and settings.DEBUG and settings.STATIC_URL):
+        return app
+    return ASGIStaticFilesHandler(app) if _is_asgi(app) else StaticFilesHandler(app)
+
+
+async def _respond_with_error(body: bytes, scope: Any, receive: Any, send: Any) -> None:
+    if scope["type"] == "http":
+        headers = [(b"content-type", b"text/plain; charset=utf-8")]
+        await send({"type": "http.response.start", "status": 500, "headers": headers})
+        await send({"type": "http.response.body", "body": body})
+
+
+def _serve_asgi(
+    app: Any, listener: socket.socket, grace_period: float, on_serving: Callable[[], None]
+) -> int:
+    import uvicorn  # Only these workers need it.
+
+    class Server(uvicorn.Server):
+        async def main_loop(self) -> None:
+            on_serving()  # The lifespan has started, and may have opened a node.
+            await super().main_loop()
+
+    config = uvicorn.Config(
+        app,
+        interface="asgi3",
+        log_config=None,
+        timeout_graceful_shutdown=grace_period,  # type: ignore[arg-type]
+    )
+    server = Server(config)
+    # uvicorn raises the signal again when it returns, which would kill a `blocking.lazy` node.
+    with signal_handlers(dict.fromkeys(STOP_SIGNALS, server.handle_exit)):
+        server.run([listener])
+    return 0 if server.started else 1
+
+
+def _serve_wsgi(
+    app: Any, listener: socket.socket, grace_period: float, on_serving: Callable[[], None]
+) -> int:
+    from microos._cli.dev_wsgi import WsgiServer  # It needs the `dev` extra.
+
+    server = WsgiServer(app, listener, grace_period)
+    with signal_handlers(dict.fromkeys(STOP_SIGNALS, server.stop)):
+        on_serving()
+        server.run()
+    return 0
+
+
+def _report_when_ready(link: WorkerLink) -> None:
+    """Open the application's lazy nodes, and report once its tasks and schedules are running."""
+    # Imported here because the supervisor, which imports this module, needs no node.
+    from microos._execution.portal.front_ends import front_ends_of
+    from microos._execution.portal.proxy import handle_of
+    from microos._node.internals import wait_running
+
+    try:
+        for lazy_node, open_now in list(lazy_nodes.items()):
+            open_now(lazy_node)
+        for node in list(nodes):
+            front_ends_of(node).threads.run(wait_running(handle_of(node)))
+    except Exception as error:
+        # The supervisor prints this, because only it knows whether a reload is the cause.
+        link.report("broken", format_failure(error))
+    else:
+        link.report("ready")
