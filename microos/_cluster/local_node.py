@@ -128,6 +128,9 @@ async def open_local_node(
     remembered = await files.remembered()
     with wrap_os_errors("the data directory"):
         names = () if log is None else await runtime.disk.names()
+    # The files that an exiting worker finds are meant for the next start, and some may be missing
+    # yet. Ask only after the listing, because no sibling saves its keys before this worker drains.
+    has_saved_keys = any(name.startswith(SAVED_KEYS) for name in names) and not runtime.is_exiting()
     needs_port = bool(service) or not settings.client
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
     node_id = files.identity.node_id
@@ -171,7 +174,7 @@ async def open_local_node(
         files=files,
         recovered_log=log,
         remembered=remembered,
-        has_saved_keys=any(name.startswith(SAVED_KEYS) for name in names),
+        has_saved_keys=has_saved_keys,
         shared_keyring=None if secret is None else Keyring(parse_keys(secret), settings.cluster),
         credentials=credentials,
         user_credential=None if is_secured else _load_user_credential(runtime),

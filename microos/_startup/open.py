@@ -470,6 +470,7 @@ async def _run_member(
     role: str,
     settings: Settings,
     disk: Disk,
+    is_exiting: Callable[[], bool],
     body: Callable[[Kernel], Awaitable[None]],
 ) -> None:
     """Run a shared directory's member node alongside this process's node until `body` returns."""
@@ -479,7 +480,9 @@ async def _run_member(
             observe(source, event)
 
     clock = SystemClock()
-    runtime = system(clock, disk, observe_once, data_dir=settings.data_dir, is_shared=True)
+    runtime = system(
+        clock, disk, observe_once, data_dir=settings.data_dir, is_shared=True, is_exiting=is_exiting
+    )
     async with open_in_runtime(runtime, settings, stop=True, has_socket=True, role=role) as member:
         kernel = features_of(member).kernel
         clock.run_timers_with(kernel.tasks.spawn)

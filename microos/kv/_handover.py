@@ -118,8 +118,8 @@ def recipients_of(kernel: Kernel) -> list[RingMemberView]:
 
 
 def is_ring_in_directory(kernel: Kernel) -> bool:
-    """Return whether this node has a data directory whose workers own every slot."""
-    if kernel.shutdown.write_file is None:
+    """Return whether the workers of this node's data or temporary directory own every slot."""
+    if kernel.shutdown.write_file is None and not kernel.shutdown.siblings:
         return False
     nodes = {owner.node_id for owner in current_owners(kernel.ring.current()[0])}
     return bool(nodes) and nodes <= {kernel.node_id, *kernel.shutdown.siblings}
@@ -181,8 +181,10 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         description = f"{slots} slots owned by other nodes that are shutting down"
     if not slots:
         return None
-    # Siblings that seem to be staying may have been told to stop as well. What they then save is
-    # of no use without this node's file, so it mustn't exit while it still owns slots.
+    # Among siblings, a node mustn't exit while it still owns slots. If there is no leader, one of
+    # them is about to take over the directory, and until then the slots need this node for a
+    # quorum. Those that seem to be staying may also have been told to stop, and what they then save
+    # is of no use without this node's file.
     may_skip = not (recipients and is_ring_in_directory(kernel))
     if may_skip and not keys and (ring.paused or not kernel.log.has_leader):
         return None

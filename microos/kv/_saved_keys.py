@@ -14,7 +14,7 @@ announcement, and the ring starts empty and reports the loss as it does after an
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 
 import trio
@@ -73,9 +73,23 @@ class SavedKeys:
         if write_file is None or recipients_of(kernel) or not is_ring_in_directory(kernel):
             return False
         ring = kernel.ring.current()[0]
-        if kernel.ring.owner not in ring.holdings:
-            return True  # It has handed everything over to workers that are now saving it.
+        # A node without slots has handed everything over to workers that are now saving it.
+        is_saved = kernel.ring.owner not in ring.holdings or await self._write(write_file)
 
+        # Keep the directory locked until all files are there, or its next holder would find an
+        # incomplete set and discard it.
+        nodes = {owner.node_id for owner in current_owners(ring)}
+        with self._clock.timeout_at(self._clock.now() + kernel.settings.shutdown.stall_timeout):
+            while any(
+                view.node_id in nodes and view.is_up and view.stage in ("working", "drained")
+                for view in kernel.members.adverts.views()
+            ):
+                await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+        return is_saved
+
+    async def _write(self, write_file: Callable[[str, Sequence[bytes]], Awaitable[None]]) -> bool:
+        """Freeze this node's replicas, and return whether their file could be written."""
+        kernel = self._kernel
         replica = self._driver.core.replica
         parts = freeze(replica, self._clock.now(), self._clock.wall())
         name = f"{SAVED_KEYS}{kernel.ring.owner.boot:016x}"
@@ -89,16 +103,6 @@ class SavedKeys:
             is_saved = True
             log_event(kernel.telemetry.emit, "info", "kv.keys_saved", keys=_count(replica.store))
         kernel.members.adverts.set_stage("frozen")
-
-        # Keep the directory locked until all files are there, or its next holder would find an
-        # incomplete set and discard it.
-        nodes = {owner.node_id for owner in current_owners(ring)}
-        with self._clock.timeout_at(self._clock.now() + kernel.settings.shutdown.stall_timeout):
-            while any(
-                view.node_id in nodes and view.is_up and view.stage in ("working", "drained")
-                for view in kernel.members.adverts.views()
-            ):
-                await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
         return is_saved
 
     # Starting.

@@ -1,4 +1,4 @@
-"""Full restarts of machines whose workers share a data directory."""
+"""Restarts of workers that share a directory, one by one or all at once."""
 
 from __future__ import annotations
 
@@ -23,12 +23,19 @@ KEYS = [f"key {number}" for number in range(40)]
 
 
 class Site:
-    """Simulated workers, given as the host of each."""
+    """Simulated workers, given as the host of each.
 
-    def __init__(self, hosts: list[int], settings: Settings, seed: int = 0) -> None:
+    Args:
+        has_data_dir: If false, the workers share a temporary directory.
+    """
+
+    def __init__(
+        self, hosts: list[int], settings: Settings, seed: int = 0, *, has_data_dir: bool = True
+    ) -> None:
         self.cluster = Cluster(len(hosts), settings=settings, first=0, seed=seed)
         self.directories = {host: SharedDirectory(f"host{host}") for host in hosts}
         self.warnings: list[str] = []
+        self._has_data_dir = has_data_dir
         self._workers: dict[int, SimulatedWorker] = {}
         for machine, host in zip(self.cluster.machines, hosts, strict=True):
             machine.ip = f"10.0.0.{host + 1}"
@@ -42,7 +49,7 @@ class Site:
         settings = self.cluster.settings.replace(
             bind=f"{machine.ip}:{PORT}-{PORT + 9}",
             seeds=seeds if len(seeds) > 1 else (),
-            data_dir=directory.path,
+            data_dir=directory.path if self._has_data_dir else None,
         )
         worker = self._workers[number] = SimulatedWorker(directory, machine, self._observe)
         async with worker.open(settings, []) as machine.node:
@@ -55,6 +62,20 @@ class Site:
 
     def sessions(self, number: int = 0) -> Bucket[str]:
         return self.cluster[number].kv.bucket("sessions", str)
+
+    def slow_down(self, owner: object, method: str, seconds: float) -> None:
+        """Delay each call of an async method, as a busy machine does."""
+        original = getattr(owner, method)
+
+        async def delayed(*arguments: object) -> object:
+            await self.cluster.sleep(seconds)
+            return await original(*arguments)
+
+        setattr(owner, method, delayed)
+
+    def slow_down_takeovers(self, seconds: float) -> None:
+        for worker in self._workers.values():
+            self.slow_down(worker, "acquire_directory", seconds)
 
     async def start(self, numbers: Iterable[int]) -> None:
         for number in numbers:
@@ -139,6 +160,66 @@ def test_a_worker_that_stops_just_as_the_ring_admits_it_causes_no_errors() -> No
 
         for key in KEYS:
             await site.sessions().put(key, "value")
+
+    site.cluster._run(scenario)  # type: ignore[arg-type]
+
+    assert not site.warnings, "\n".join(site.warnings)
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_a_worker_that_stops_during_a_takeover_hands_its_slots_over(has_keys: bool) -> None:
+    """The log has no leader meanwhile, but the slots would lack a quorum without that worker."""
+    site = Site([0, 0, 0], Settings.local(), has_data_dir=False)
+
+    async def scenario(cluster: Cluster) -> None:
+        await site.start(range(3))
+        await cluster.sleep(2.0)
+        if has_keys:
+            await site.sessions().put_many(dict.fromkeys(KEYS, "old"))
+        site.slow_down_takeovers(8.0)
+        await site.stop(0, 0.0)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(site.stop, 1, 1.0)
+            await cluster.sleep(2.5)
+            await site.sessions(2).put_many(dict.fromkeys(KEYS, "new"))
+
+        await cluster.sleep(2.0)
+        assert await site.sessions(2).get_many(KEYS) == dict.fromkeys(KEYS, "new")
+
+    site.cluster._run(scenario)  # type: ignore[arg-type]
+
+    assert not site.warnings, "\n".join(site.warnings)
+
+
+@pytest.mark.parametrize("holder_leaves_first", [False, True])
+def test_a_takeover_leaves_the_keys_alone_while_they_are_being_saved(
+    holder_leaves_first: bool,
+) -> None:
+    """The holder has no keys to save, so the directory can be free when only some files exist."""
+    site = Site([0] * 4, Settings.local())
+
+    async def scenario(cluster: Cluster) -> None:
+        await site.start(range(4))
+        await cluster.sleep(2.0)
+        await site.sessions().put_many(dict.fromkeys(KEYS, "old"))
+        site.slow_down_takeovers(1.0)
+        for number in (2, 3):
+            site.slow_down(features_of(cluster[number]).kernel.shutdown, "write_file", 3.0)
+
+        holder = features_of(cluster[0]).kernel
+        holder.members.adverts.end()
+        await cluster.wait_until(
+            lambda: holder.ring.owner not in holder.ring.current()[0].holdings, within=5.0
+        )
+        if holder_leaves_first:
+            await site.stop(0, 0.0)
+        async with trio.open_nursery() as nursery:
+            for number in range(holder_leaves_first, 4):
+                nursery.start_soon(site.stop, number, 0.0)
+
+        await site.start(range(4))
+        assert await site.sessions().get_many(KEYS) == dict.fromkeys(KEYS, "old")
 
     site.cluster._run(scenario)  # type: ignore[arg-type]
 

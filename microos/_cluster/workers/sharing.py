@@ -57,7 +57,9 @@ REFRESH_INTERVAL = 0.2
 EXIT_POLL_INTERVAL = 0.3
 """Further seconds after which the directory's member looks for workers that have exited."""
 
-RunMember = Callable[[Settings, Disk, Callable[[Kernel], Awaitable[None]]], Awaitable[None]]
+RunMember = Callable[
+    [Settings, Disk, Callable[[], bool], Callable[[Kernel], Awaitable[None]]], Awaitable[None]
+]
 
 
 class DirectorySharing:
@@ -65,7 +67,8 @@ class DirectorySharing:
 
     Args:
         settings: The application's settings, which configure the directory's member.
-        run_member: Runs a node without services on the given disk until the callback returns.
+        run_member: Runs a node without services on the given disk until the last argument
+            returns. The third is its `Runtime.is_exiting`.
     """
 
     def __init__(self, siblings: WorkerRegistry, settings: Settings, run_member: RunMember) -> None:
@@ -139,7 +142,7 @@ class DirectorySharing:
             while not self._siblings.is_directory_free():
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
             if own.members.adverts.own.stage == "frozen":
-                return  # A member that is about to exit mustn't load the keys that were just saved.
+                return  # This worker needs the log no longer.
             try:
                 if await self._is_directory_retired(own):
                     return
@@ -197,9 +200,13 @@ class DirectorySharing:
             if error.reason == "locked":
                 return  # Another worker acquired the lock first.
             raise
+
+        def is_exiting() -> bool:
+            return bool(own.members.adverts.own.stage)
+
         try:
             settings = self.member_settings.replace(ring={"participate": False})
-            await self._run_member(settings, disk, partial(self._connect_member, own))
+            await self._run_member(settings, disk, is_exiting, partial(self._connect_member, own))
         finally:
             with trio.CancelScope(shield=True):
                 await disk.close()

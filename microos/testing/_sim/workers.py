@@ -127,7 +127,11 @@ class SimulatedWorker(WorkerRegistry):
             await self._member_stopped.wait()
 
     async def _run_member(
-        self, settings: Settings, disk: Disk, body: Callable[[Kernel], Awaitable[None]]
+        self,
+        settings: Settings,
+        disk: Disk,
+        is_exiting: Callable[[], bool],
+        body: Callable[[Kernel], Awaitable[None]],
     ) -> None:
         def observe(source: str, event: object) -> None:
             if source not in ("gossip", "ring"):  # The worker's own node reports these.
@@ -140,6 +144,7 @@ class SimulatedWorker(WorkerRegistry):
             random=lambda consumer: self._process.random(prefix + consumer),
             simulates_data_path=False,
             is_shared=True,
+            is_exiting=is_exiting,
         )
         try:
             async with open_in_runtime(runtime, settings) as self.member:
