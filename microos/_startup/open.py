@@ -67,6 +67,7 @@ from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._security.access import POLICY_LOAD_TIMEOUT
 from microos._startup.destination import find_cluster, is_directory
+from microos._startup.interrupts import protect_from_interrupts
 from microos._startup.isolation import without_application
 from microos._startup.supervision import keep_the_site_up
 from microos._storage.disk import Disk
@@ -310,6 +311,7 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             "microos.blocking.open in synchronous code, or start the application with "
             "trio.run(main)"
         )
+    protect_from_interrupts()
     settings = request.settings
     services = request.services
     kernel: Kernel | None = None

@@ -143,6 +143,67 @@ def test_open_reports_an_aborted_handover_without_masking_an_error(
     assert "because the shutdown was aborted" in text.splitlines()[-1]
 
 
+INTERRUPTED = """
+import signal, weakref
+import trio, microos
+
+shop = microos.Service("shop")
+
+def interrupt(*_):
+    signal.raise_signal(signal.SIGINT)
+
+@shop.rpc
+async def work(where: str) -> None:
+    if where == "weakref callback":
+        weakref.finalize(set(), interrupt)
+    else:
+        interrupt()
+    if where == "blocked handler":
+        try:
+            interrupt()
+        except KeyboardInterrupt:
+            print("unblocked")
+
+async def main():
+    async with microos.open(shop) as node:
+        await node.wait_ready()
+        for where in ("handler", "weakref callback", "blocked handler", "timer"):
+            try:
+                if where == "timer":
+                    node._kernel.runtime.clock.call_at(0, interrupt)
+                else:
+                    await node.call(work, where)
+                await trio.sleep_forever()
+            except KeyboardInterrupt:
+                async with node.sync.lock("proof that the node works"):
+                    print(where)
+        try:
+            interrupt()
+        except KeyboardInterrupt:
+            print("application")
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+trio.run(main)
+assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+"""
+
+
+def test_ctrl_c_reaches_a_trio_application_wherever_it_lands_and_spares_the_node() -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, timeout=TIMEOUT
+    )
+
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout.splitlines() == [
+        "handler",
+        "weakref callback",
+        "unblocked",
+        "blocked handler",
+        "timer",
+        "application",
+    ]
+
+
 @pytest.mark.system
 @pytest.mark.parametrize("has_limit", [False, True])
 def test_the_daemon_exits_with_1_if_its_handover_is_cut_short(
