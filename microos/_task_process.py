@@ -278,6 +278,8 @@ def _import_services(application: ChildApplication) -> list[Service]:
     if application.uses_django:
         sys.argv = list(application.preparation["sys_argv"])  # type: ignore[call-overload]
         import_module("django").setup()
+        if project := sys.modules.get("microos.integrations.django._project"):
+            project.import_project()
     spawn.prepare(application.preparation)
     return [
         unannounced_service(

@@ -10,8 +10,11 @@ import atexit
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
+from importlib import import_module
+from traceback import walk_stack
 from typing import Any
 
 from microos._base import platform
@@ -57,6 +60,57 @@ def _is_last_worker_exiting() -> bool:
     workers = platform.child_processes(worker.ppid)
     newest = max(workers, key=lambda each: (each.started_at, each.pid), default=None)
     return newest is not None and newest.pid == os.getpid()
+
+
+def call_in_worker(function: Callable[[], object]) -> None:
+    """Call a function now or, if this server has yet to fork its workers, in each of them."""
+    if getattr(sys.modules.get("uwsgi"), "worker_id", lambda: 1)() == 0:
+        import_module("uwsgidecorators").postfork(function)
+    elif _local_of_arbiter("self") is not None and _local_of_arbiter("worker") is None:
+        os.register_at_fork(after_in_child=partial(_call_when_loaded, function))
+    else:
+        function()
+
+
+def _call_when_loaded(function: Callable[[], object]) -> None:
+    # The new worker still has to drop its privileges, so this is too early to create files.
+    worker = _local_of_arbiter("worker")
+    if worker is None or worker.booted:
+        return  # This is some other fork, for example by the application.
+    load = worker.load_wsgi
+
+    def load_and_call() -> None:
+        load()
+        function()
+
+    worker.load_wsgi = load_and_call
+
+
+def _local_of_arbiter(name: str) -> Any:
+    """Return a local variable of gunicorn's main process, if that has called us or forked us."""
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_globals.get("__name__") == "gunicorn.arbiter" and name in frame.f_locals:
+            return frame.f_locals[name]
+    return None
+
+
+def call_before_termination(function: Callable[[], object]) -> None:
+    """Keep SIGTERM from killing this server before a function has run, as `atexit` would run it.
+
+    uvicorn ends by restoring the handler that it found, and raising the signal again.
+    """
+    server = _signal_receiver()
+    if hasattr(server, "should_exit"):
+        shut_down = server.shutdown
+
+        async def shut_down_and_call(*arguments: Any, **options: Any) -> None:
+            await shut_down(*arguments, **options)
+            await sys.modules["asyncio"].to_thread(function)
+
+        server.shutdown = shut_down_and_call
+    elif signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        with suppress(ValueError):  # Only the main thread can set a handler.
+            signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 
 
 def stop_server() -> bool:

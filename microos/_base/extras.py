@@ -13,7 +13,8 @@ REQUIREMENTS = {
     "cli": ["click>=8.1", "rich>=14"],
     "cron": ["cronsim>=2.7", "tzdata>=2024.1"],
     "dev": ["watchfiles>=1", "werkzeug>=3"],
-    "django": ["django>=5"],
+    "django": ["django>=5.2"],
+    "django-tasks": ["django-tasks>=0.12"],
     "elasticsearch": ["elasticsearch>=7.17"],
     "fastapi": ["fastapi>=0.115"],
     "flask": ["flask>=3"],
@@ -37,7 +38,7 @@ REQUIREMENTS = {
 def extra_of(error: ImportError) -> str | None:
     """Return the extra that provides the module that failed to import, if any."""
     cause = error.__cause__ if isinstance(error.__cause__, ImportError) else error
-    package = (cause.name or "").partition(".")[0]
+    package = (cause.name or "").partition(".")[0].replace("_", "-")
     # Prefer the smallest extra, because several include SQLAlchemy.
     for extra, requirements in sorted(REQUIREMENTS.items(), key=lambda each: len(each[1])):
         if package and any(requirement.startswith(package) for requirement in requirements):

@@ -234,7 +234,7 @@ class Endpoint(TypedContract):
     ) -> None:
         self.function: str = function or getattr(handler, "__name__", repr(handler))
         name = f"{service}.{self.function}"
-        signature = types.signature(name, handler)
+        signature = types.signature(name, handler, needs_hints=not self.is_task)
         self.schema = (
             b""
             if internal and is_internal(service)

@@ -83,11 +83,12 @@ def is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-def signature(name: str, handler: Handler) -> HandlerSignature:
+def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> HandlerSignature:
     """Inspect and validate a handler's signature.
 
     Args:
         name: The endpoint name, for error messages.
+        needs_hints: Whether a missing annotation is an error, instead of meaning `Any`.
 
     Raises:
         TypeError: If `handler` isn't a function, or a parameter is unannotated or variadic.
@@ -98,7 +99,7 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
     if not inspect.isfunction(handler):
         raise TypeError(f"{name}: a handler must be a function, got {handler!r}")
     try:
-        hints = hints_of(handler)
+        hints = dict(hints_of(handler))
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         raise TypeError(
             f"{name}: the type hints cannot be resolved: {error}; "
@@ -114,8 +115,9 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
     for hinted in (*(parameter.name for parameter in parameters), "return"):
         if hinted == "self" and hinted not in hints:
             raise TypeError(METHOD_ERROR.format(name))
-        if hinted not in hints:
+        if hinted not in hints and needs_hints:
             raise TypeError(f"{name}: `{hinted}` is missing a type annotation")
+        hints.setdefault(hinted, Any)
     of_async = is_async(handler)
     returns, returns_stream = _item_type(name, "return", hints["return"], of_async)
     if yields and not returns_stream:

@@ -90,7 +90,7 @@ class DataPaths(Generic[P]):
         """Return the path for a front end's streams, or None if they run in the node's thread."""
         if front_end is None:
             return None if self._is_closed else self._in_node_loop
-        return None if front_end.is_blocking else self.loop
+        return self.loop if front_end.owns_running_loop() else None
 
     def can_grow(self) -> bool:
         return self._factory.has_spare_descriptors()

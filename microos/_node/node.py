@@ -32,7 +32,13 @@ from microos._endpoints.remote import (
 from microos._endpoints.stream import Stream
 from microos._execution import current_node as current
 from microos._execution.handle import any_thread, in_caller, in_node
-from microos._execution.portal.front_ends import AdapterFactory, NodeHandle, same_loop_adapter
+from microos._execution.portal.front_ends import (
+    AdapterFactory,
+    NodeHandle,
+    front_ends_of,
+    same_loop_adapter,
+)
+from microos._execution.portal.proxy import handle_of
 from microos._execution.portal.threads import BlockingFrontEnd
 from microos._node.backup import backup, restore
 from microos._node.features import build_features
@@ -594,8 +600,15 @@ class Node(NodeHandle):
 def current_node() -> Node:
     """Return the node that is running the current handler, or else the process's only open node.
 
+    In a Django project, the node has the asyncio API in an event loop, and otherwise the blocking
+    API.
+
     Raises:
         RuntimeError: If no node is open, or if more than one node is open.
     """
     node: Node = current.current_node()
+    handle = handle_of(node)
+    if isinstance(handle, Node) and (front_ends := front_ends_of(handle)).follows_caller:
+        is_async = front_ends.threads.is_in_event_loop()
+        node = front_ends.node_for_application if is_async else front_ends.node_for_threads
     return node

@@ -15,6 +15,7 @@ from typing import Any
 from microos import blocking
 from microos._base.exceptions import origin_of
 from microos._execution.current_node import lazy_nodes, nodes
+from microos._execution.portal.front_ends import front_ends_of
 from microos._values import InvalidValueError
 from microos.errors import (
     LimitError,
@@ -37,8 +38,8 @@ DEPLOYMENT_FAULTS = (
 FAILED_LOGINS = ("invalid_client", "invalid_grant")
 """Reasons for an `UnauthorizedError` that mean wrong credentials rather than missing rights."""
 
-_default_nodes: list[Any] = []
-"""Holds the node that `process_node` creates, because `lazy_nodes` only has weak references."""
+default_nodes: list[Any] = []
+"""Holds the lazy node of the Django app, or the one that `process_node` has created."""
 
 _default_lock = threading.Lock()
 
@@ -87,8 +88,24 @@ def process_node() -> Any:
     if not (nodes or lazy_nodes):
         with _default_lock:
             if not lazy_nodes:
-                _default_nodes.append(blocking.lazy())
-    return _default_nodes[0] if _default_nodes else blocking.current_node()
+                default_nodes.append(blocking.lazy())
+    if default_nodes and (default_nodes[0]._node is not None or not nodes):
+        return default_nodes[0]
+    return blocking.current_node()
+
+
+async def awaitable_node() -> Any:
+    """Return the application's node with the asyncio API, which works in any event loop.
+
+    The node must have been opened by the Django app or for an asyncio application.
+    """
+    import asyncio  # Threaded applications don't need it.
+
+    node = process_node()
+    if isinstance(node, blocking.LazyNode):
+        is_open = node._node is not None and not front_ends_of(node._node).portal.has_ended
+        node = node._node if is_open else await asyncio.to_thread(node._opened)
+    return front_ends_of(node).node_for_application
 
 
 def open_if_available(node: Any) -> None:

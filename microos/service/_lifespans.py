@@ -108,7 +108,9 @@ class _RunningHook:
 
         run = run_async if isasyncgenfunction(function) else run_sync
         run.__qualname__ = function.__qualname__  # For the adapter's error message.
-        self._run: Callable[[], Awaitable[None]] = runner.adapter.adapt(run, is_handler=False)
+        self._run: Callable[[], Awaitable[None]] = runner.adapter.adapt(
+            runner.scoped(run), is_handler=False
+        )
 
     async def start(self) -> None:
         self._kernel.tasks.spawn(self._supervise)

@@ -501,9 +501,9 @@ class Service:
         instance of the service runs it at least once, even across crashes, so make it idempotent.
 
         Args:
-            function: A function with annotated parameters and an annotated result. Raise
-                `RejectedError` to fail without further attempts, or `microos.task.RetryLater` to
-                choose the delay before the next one.
+            function: A function whose arguments and result are validated against its annotations,
+                where it has any. Raise `RejectedError` to fail without further attempts, or
+                `microos.task.RetryLater` to choose the delay before the next one.
             name: Takes the place of the function's name, so that you can rename the function while
                 its tasks are waiting. Defaults to the function's name.
             attempts: How many times the function may raise an exception or time out before the

@@ -70,6 +70,12 @@ from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 
 Function = Callable[..., Awaitable[Any]]
 
+handler_scopes: list[Callable[[Callable[..., Any]], Callable[..., Any]]] = []
+"""Decorators that a framework applies to every handler, task and hook of this process's nodes.
+
+Unlike middleware, they run in the function's own thread, where Django keeps its connections.
+"""
+
 
 def _exit_as_failure(error: BaseException) -> SystemExit:
     if isinstance(error, SystemExit):  # A handler must not terminate the process.
@@ -85,6 +91,13 @@ class HandlerRunner(NamedTuple):
     """The object that `current_node()` returns inside the handlers."""
     to_failure: Callable[[BaseException], Exception | SystemExit] = _exit_as_failure
     """Converts a handler's `BaseException` into the failure to report, or re-raises it."""
+
+    def scoped(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a function in the `handler_scopes`, unless it belongs to a built-in service."""
+        if self.node is not None:
+            for wrap in handler_scopes:
+                function = wrap(function)
+        return function
 
 
 class HandlerCall(msgspec.Struct):
@@ -242,12 +255,12 @@ def _bind(
     adapt = partial(adapter.adapt, is_handler=not endpoint.is_task)
     if endpoint.yields:
         send_all = _send_async_items if is_coroutine else _send_items
-        handler = adapt(partial(send_all, endpoint.invoke), has_streams=True)
+        handler = adapt(runner.scoped(partial(send_all, endpoint.invoke)), has_streams=True)
     else:
-        handler = adapt(endpoint.invoke, has_streams=has_streams)
+        handler = adapt(runner.scoped(endpoint.invoke), has_streams=has_streams)
     # Fast path: without middleware or streams, decode the arguments, run the handler and encode the
     # result in a single hop to the application's thread.
-    serve = adapt(partial(_serve_async if is_coroutine else _serve, endpoint))
+    serve = adapt(runner.scoped(partial(_serve_async if is_coroutine else _serve, endpoint)))
     decode = adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
     decode_keyed = adapter.adapt(partial(_keyed_async if is_coroutine else _keyed, endpoint))
     keyword_only = endpoint.keyword_only
@@ -499,7 +512,7 @@ def _bind_function(
     clock: Clock,
 ) -> Function:
     runner = application if iscoroutinefunction(declared.function) else threads
-    function = runner.adapter.adapt(declared.function, is_handler=False)
+    function = runner.adapter.adapt(runner.scoped(declared.function), is_handler=False)
 
     async def run(*arguments: Any) -> Any:
         # Make `current_node()` available, and propagate the timeout to nested calls.

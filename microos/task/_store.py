@@ -4,9 +4,10 @@ operation ─▶ batched with this node's concurrent operations ─▶ one comma
 lookup    ─▶ query, on this node or on a member
 """
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 import msgspec
 import trio
@@ -50,6 +51,8 @@ class TaskStore:
         """Set and replaced whenever the state machine changes."""
         self.is_stray: Callable[[], bool] = lambda: False
         """Returns whether this is a script in a cluster that no application has ever served."""
+        self.after_enqueue: Callable[[Any], Awaitable[None]] | None = None
+        """Receives each new `TaskHandle` before `enqueue` returns. Django's tests wait in it."""
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
         self._watchers: dict[Hashable, dict[trio.Event, None]] = {}

@@ -8,7 +8,7 @@ A task is stored in the Raft log, whose state machine assigns it to a worker wit
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from math import inf
 from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, get_args, overload
@@ -303,6 +303,8 @@ class Tasks(Handle):
         handle = TaskHandle[Any](self._store, self._results, id, contract)
         handle.created = result.verdicts[0] == "done"
         handle._is_known = True
+        if self._store.after_enqueue is not None:
+            await self._store.after_enqueue(handle)
         return handle
 
     @overload
@@ -826,6 +828,14 @@ def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
             )
         case _:
             return quota_error(problem, result.largest)
+
+
+def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> None:
+    """Raise the errors that `Tasks.enqueue` would raise for a task's arguments, without a node."""
+    contract = _contract_of(task)
+    rest = dict(keywords)
+    _, assumed = take_options(contract, len(arguments), rest, OPTION_NAMES)
+    _check_arguments(contract, contract.encode_call(arguments, rest, assumed))
 
 
 def _check_arguments(contract: TypedContract, body: bytes) -> None:

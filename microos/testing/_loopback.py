@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Iterator
-from concurrent.futures import Future
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack
 from contextvars import copy_context
-from threading import Thread
 from typing import Any, TypeVar
 
 import trio
 
 from microos import aio, blocking
 from microos._endpoints.types import is_async
+from microos._execution.portal.background_loop import loop_in_thread
 from microos._execution.portal.event_loop import AsyncioFrontEnd
 from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.node_thread import NodeThread
@@ -141,7 +140,7 @@ class nodes:
         cluster = LocalCluster[blocking.Node]()
         functions = declared_functions(self._services)
         with ExitStack() as stack:  # This closes every node, even if one of them raises.
-            loop = stack.enter_context(_loop_in_thread()) if any(map(is_async, functions)) else None
+            loop = stack.enter_context(loop_in_thread()) if any(map(is_async, functions)) else None
             for settings in self._settings:
                 seeds = [node.address for node in cluster[:1]]
                 block = _open_for_threads(self._services, seeds, settings, loop)
@@ -212,25 +211,6 @@ def _open_for_threads(
         lambda node: front_ends_of(node).node_for_threads,
         abort=Node.abort_shutdown,
     )
-
-
-@contextmanager
-def _loop_in_thread() -> Iterator[asyncio.AbstractEventLoop]:
-    """Run an asyncio event loop in another thread until the block exits."""
-    started: Future[asyncio.AbstractEventLoop] = Future()
-    stopping: Future[None] = Future()
-
-    async def run() -> None:
-        started.set_result(asyncio.get_running_loop())
-        await asyncio.wrap_future(stopping)
-
-    thread = Thread(target=lambda: asyncio.run(run()), name="microos-handlers", daemon=True)
-    thread.start()
-    try:
-        yield started.result()
-    finally:
-        stopping.set_result(None)
-        thread.join(TIMEOUT)
 
 
 class _TrioBlock:

@@ -2,7 +2,6 @@
 
     app.add_middleware(AsgiTracingMiddleware)              FastAPI, Starlette
     app.wsgi_app = WsgiTracingMiddleware(app.wsgi_app)     Flask
-    application = WsgiTracingMiddleware(application)       Django, in wsgi.py
 
 If a request has a `traceparent` header, its span is added to the trace that the header identifies.
 Each response is also counted by route and status, which gives the application an error rate.
@@ -11,7 +10,7 @@ Each response is also counted by route and status, which gives the application a
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -34,6 +33,11 @@ WSGI_KEYS = {name: f"HTTP_{name.upper().replace('-', '_')}" for name in TRACE_HE
 
 PATH_MAX = 200
 """A span's `path` field is truncated to this many characters."""
+
+
+def wsgi_trace_headers(environment: Mapping[str, Any]) -> dict[str, str]:
+    """Return the trace headers in a WSGI environment, or in Django's `request.META`."""
+    return {name: environment[key] for name, key in WSGI_KEYS.items() if key in environment}
 
 
 def hide_from_server(
@@ -62,7 +66,7 @@ def hide_from_server(
 
 
 @contextmanager
-def _request_span(
+def request_span(
     method: str, path: str, parent: dict[str, str], get_route: Callable[[], str | None]
 ) -> Iterator[RecordedSpan]:
     """Record a request's span and count its response.
@@ -105,7 +109,7 @@ def _status_of(found: RecordedSpan) -> int:
     return status
 
 
-def _record_status(found: RecordedSpan, status: int) -> None:
+def record_status(found: RecordedSpan, status: int) -> None:
     found["status"] = status
     if status >= SERVER_ERROR and not found.is_failure:
         found.fail(f"status {status}")
@@ -119,7 +123,7 @@ def _record_handled_exception(sender: object = None, **details: object) -> None:
         current.set_error(error)
 
 
-def _connect_exception_signals() -> None:
+def connect_exception_signals() -> None:
     """Subscribe to the exceptions of Flask and Django, which never reach a middleware."""
     for name in ("flask.signals", "django.core.signals"):
         if name in sys.modules:
@@ -142,7 +146,7 @@ class AsgiTracingMiddleware:
     """
 
     def __init__(self, app: AsgiApp) -> None:
-        _connect_exception_signals()
+        connect_exception_signals()
         self._app = app
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -159,7 +163,7 @@ class AsgiTracingMiddleware:
 
         async def send_traced(message: Any) -> None:
             if message["type"] == "http.response.start":
-                _record_status(found, message["status"])
+                record_status(found, message["status"])
             await send(message)
 
         def get_route() -> str | None:
@@ -167,7 +171,7 @@ class AsgiTracingMiddleware:
 
         with (
             serving_request(scope),
-            _request_span(method, scope["path"], parent, get_route) as found,
+            request_span(method, scope["path"], parent, get_route) as found,
         ):
             await self._app(scope, receive, send_traced)
 
@@ -188,14 +192,14 @@ class WsgiTracingMiddleware:
     """
 
     def __init__(self, app: WsgiApp) -> None:
-        _connect_exception_signals()
+        connect_exception_signals()
         self._app = app
 
     def __call__(
         self, environment: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
         """Handle a request inside a span."""
-        parent = {name: environment[key] for name, key in WSGI_KEYS.items() if key in environment}
+        parent = wsgi_trace_headers(environment)
         route = None
 
         def start_traced(status: str, *arguments: Any) -> Any:
@@ -203,12 +207,12 @@ class WsgiTracingMiddleware:
             # Flask removes its request from the environment before it returns.
             rule = getattr(environment.get("werkzeug.request"), "url_rule", None)
             route = getattr(rule, "rule", None)
-            _record_status(found, int(status.split()[0]))
+            record_status(found, int(status.split()[0]))
             return start_response(status, *arguments)
 
         method, path = environment["REQUEST_METHOD"], environment["PATH_INFO"]
         with (
             serving_request(environment),
-            _request_span(method, path, parent, lambda: route) as found,
+            request_span(method, path, parent, lambda: route) as found,
         ):
             return self._app(environment, start_traced)

@@ -206,13 +206,16 @@ class AsyncioFrontEnd(FrontEnd):
         self, coroutine: Coroutine[Any, Any, Any]
     ) -> tuple[PortalRequest, asyncio.Future[None]]:
         """Start a coroutine in the node's thread. Return the request and a completion future."""
-        if asyncio.get_running_loop() is not self.loop:
+        loop = asyncio.get_running_loop()
+        # Other loops, such as those of `async_to_sync`, may use the node too. Its callbacks still
+        # run in our own loop, though, so they would hang if that one had stopped.
+        if loop is not self.loop and not self.loop.is_running():
             coroutine.close()
             raise wrong_loop_error()
         self._threads.check_thread(coroutine)
-        ended = self.loop.create_future()
-        post = partial(self._mailbox.post, partial(_resolve, ended))
-        return self._portal.send(coroutine, post), ended
+        ended = loop.create_future()
+        post = self._mailbox.post if loop is self.loop else partial(wake, loop)
+        return self._portal.send(coroutine, partial(post, partial(_resolve, ended))), ended
 
     def result(self, request: PortalRequest) -> Any:
         """Return the result of a finished request, or raise its exception."""

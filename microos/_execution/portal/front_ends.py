@@ -31,6 +31,8 @@ class FrontEnds:
     """The blocking front end, which runs `def` functions however the node was opened."""
     node_for_application: Any
     node_for_threads: Any
+    follows_caller: bool
+    """Whether `current_node()` chooses between those two by the calling thread."""
 
 
 class NodeHandle(Handle):
@@ -43,6 +45,7 @@ class NodeHandle(Handle):
             threads,
             node_for_application=application.wrap(self),
             node_for_threads=threads.wrap(self),
+            follows_caller=getattr(application, "follows_caller", False),
         )
 
 

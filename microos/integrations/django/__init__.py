@@ -1,7 +1,11 @@
-"""The Django app, and the backends that keep Django's cache and sessions in the cluster.
+"""The Django app, which runs a node in each process, and Django's backends on top of that node.
+
+INSTALLED_APPS = [..., "microos.integrations.django"]
+MICROOS = {"DATA_DIR": BASE_DIR / "data"}
 
 CACHES = {"default": {"BACKEND": "microos.integrations.django.MicroosCache"}}
 SESSION_ENGINE = "microos.integrations.django"
+TASKS = {"default": {"BACKEND": "microos.integrations.django.MicroosTaskBackend"}}
 """
 
 from typing import TYPE_CHECKING
@@ -17,9 +21,11 @@ except ImportError as error:
 
 if TYPE_CHECKING:
     from microos.integrations.django._cache import MicroosCache
-    from microos.integrations.django._middleware import ProbeMiddleware
+    from microos.integrations.django._node import node
+    from microos.integrations.django._on_commit import enqueue_on_commit
     from microos.integrations.django._sessions import SessionStore
+    from microos.integrations.django._task_backend import MicroosTaskBackend
 
-__all__ = ["MicroosCache", "ProbeMiddleware", "SessionStore"]
+__all__ = ["MicroosCache", "MicroosTaskBackend", "SessionStore", "enqueue_on_commit", "node"]
 
 export_lazily(globals())

@@ -1,52 +1,118 @@
-"""Serves the probes."""
+"""Opens a web server's node, traces its requests and serves its probes.
+
+Django has no signal for the start of a server, but every server creates a handler, which creates
+its middleware. The app therefore adds this one to `MIDDLEWARE`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from io import StringIO
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.wsgi import WSGIHandler
+from django.core.management import call_command
 from django.http import HttpRequest, HttpResponse
 
+from microos._base import app_server
+from microos._execution.current_node import lazy_substitutes
+from microos._security.web_request import serving_request
+from microos._telemetry.span_recorder import RecordedSpan
 from microos.http._probes import PATHS, run_probe
-from microos.integrations._frameworks import process_node
+from microos.integrations._frameworks import open_if_available, process_node
+from microos.integrations.django._node import close_node, is_called_by, project_node
+from microos.integrations.django._project import project_options
+from microos.trace._web import (
+    connect_exception_signals,
+    record_status,
+    request_span,
+    wsgi_trace_headers,
+)
 
 
-class ProbeMiddleware:
-    """Serves the health probes `live`, `ready` and `serving` under `/microos/health/`.
+class NodeMiddleware:
+    """The outermost middleware of every handler, including that of the test client."""
 
-    List it first in `MIDDLEWARE`, so that a load balancer's requests needn't pass `ALLOWED_HOSTS`.
-
-    Args:
-        get_response: The next middleware, which Django provides.
-
-    Example:
-        >>> MIDDLEWARE = ["microos.integrations.django.ProbeMiddleware"]
-    """
-
-    sync_capable: bool = True
-    """Tells Django that this middleware works under WSGI."""
-    async_capable: bool = True
-    """Tells Django that this middleware works under ASGI."""
+    sync_capable = True
+    async_capable = True
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self._get_response = get_response
         self._is_async = iscoroutinefunction(get_response)
         if self._is_async:
             markcoroutinefunction(self)
+        connect_exception_signals()
+        self._is_for_a_server = _is_for_a_server()
+        # Any command may happen to import wsgi.py, so only `runserver` and the like start here.
+        may_start = not project_node._command or "serve" in project_node._command
+        if self._is_for_a_server and may_start and not project_node._is_serving:
+            _start_server()
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Respond to a probe, or pass the request on."""
-        probe = PATHS.get(request.path_info)
-        if probe is None:
-            return self._get_response(request)
+        if self._is_for_a_server and not project_node._is_serving:
+            _start_worker()  # The request proves that this process is a server after all.
         if self._is_async:
-            return sync_to_async(_probe_response, thread_sensitive=False)(request, probe)
-        return _probe_response(request, probe)
+            return self._respond_async(request)
+        if request.path_info in PATHS:
+            return _probe_response(request)
+        with _traced(request) as span:
+            response = self._get_response(request)
+            record_status(span, response.status_code)
+            return response
+
+    async def _respond_async(self, request: HttpRequest) -> Any:
+        if request.path_info in PATHS:
+            return await sync_to_async(_probe_response, thread_sensitive=False)(request)
+        with _traced(request) as span:
+            response = await self._get_response(request)
+            record_status(span, response.status_code)
+            return response
 
 
-def _probe_response(request: HttpRequest, probe: str) -> HttpResponse:
-    found = run_probe(probe, process_node)
+def _is_for_a_server() -> bool:
+    """Return whether the handler that is being created is one that a web server would call."""
+    if not is_called_by(WSGIHandler.__init__, ASGIHandler.__init__):
+        return False  # The test client has a handler too, and so do page previews.
+    if "microos.integrations.starlette" in sys.modules:
+        return False  # Django is mounted in an application that opens the node in its lifespan.
+    return not (project_node._is_test() or lazy_substitutes)
+
+
+def _start_server() -> None:
+    """Check the project, and open the node in each of the server's workers."""
+    if not project_node._command:  # Commands run the checks themselves.
+        # An error raises `SystemCheckError`. Warnings are left to `manage.py check`.
+        call_command("check", stdout=StringIO(), stderr=StringIO())
+    project_node.close()  # A server that preloads the project is about to fork.
+    app_server.call_in_worker(_start_worker)
+
+
+def _start_worker() -> None:
+    if project_node._serve(has_project_services=project_options().serve):
+        app_server.call_before_termination(close_node)
+        open_if_available(project_node)
+
+
+@contextmanager
+def _traced(request: HttpRequest) -> Iterator[RecordedSpan]:
+    def get_route() -> str | None:
+        match = request.resolver_match
+        return None if match is None else f"/{match.route}"
+
+    parent = wsgi_trace_headers(request.META)
+    with (
+        serving_request(getattr(request, "scope", request.META)),
+        request_span(request.method, request.path_info, parent, get_route) as span,
+    ):
+        yield span
+
+
+def _probe_response(request: HttpRequest) -> HttpResponse:
+    found = run_probe(PATHS[request.path_info], process_node)
     # Django leaves it to the server to drop the body, and gunicorn warns each time that it does.
     body = b"" if request.method == "HEAD" else found.body
     response = HttpResponse(body, status=found.status, headers=found.headers)

@@ -1,10 +1,45 @@
-"""The configuration of the Django app."""
+"""The configuration of the Django app, which Django finds through `INSTALLED_APPS`.
+
+| Module | What it decides |
+|---|---|
+| `_project.py` | The node's settings, and the services that the project declares |
+| `_node.py` | Whether this process serves, is a client or is a test, and when its node opens |
+| `_middleware.py` | That this process is a server; it also traces requests and serves the probes |
+| `_connections.py` | When a handler's database connections are closed |
+| `_testing.py` | How tasks run inside a `TestCase` |
+"""
 
 from __future__ import annotations
 
+from types import ModuleType
+
 from django.apps import AppConfig
+from django.conf import settings
+
+from microos.integrations.django._checks import register_checks
+from microos.integrations.django._connections import manage_connections
+from microos.integrations.django._node import install_node
+from microos.integrations.django._project import APP
+from microos.integrations.django._testing import watch_connections
+
+MIDDLEWARE = f"{APP}._middleware.NodeMiddleware"
 
 
 class MicroosConfig(AppConfig):  # type: ignore[misc]
-    name = "microos.integrations.django"
+    """Sets up a process, but opens no node, because its role isn't known yet."""
+
+    name = APP
     label = "microos"
+    verbose_name = "microos"
+
+    def __init__(self, app_name: str, app_module: ModuleType) -> None:
+        super().__init__(app_name, app_module)
+        install_node()  # Other apps may use the cache before our `ready` is called.
+
+    def ready(self) -> None:
+        watch_connections()
+        manage_connections()
+        register_checks()
+        # It comes first, so that a load balancer's probes needn't pass `ALLOWED_HOSTS`.
+        if MIDDLEWARE not in settings.MIDDLEWARE:
+            settings.MIDDLEWARE = [MIDDLEWARE, *settings.MIDDLEWARE]

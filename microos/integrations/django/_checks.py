@@ -1,0 +1,76 @@
+"""The app's system checks. Servers and the worker command refuse to start if they find an error."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from django.conf import settings as django_settings
+from django.core import checks
+from django.utils.module_loading import import_string
+
+from microos._execution.current_node import lazy_nodes
+from microos.errors import SettingsError
+from microos.integrations.django import _project
+from microos.integrations.django._node import all_services, project_node
+
+TAG = "microos"
+
+
+def register_checks() -> None:
+    for check in (check_settings, check_services, check_backends):
+        checks.register(check, TAG)
+    checks.register(check_storage, TAG, deploy=True)
+
+
+def check_settings(**options: Any) -> list[checks.CheckMessage]:
+    try:
+        _project.project_options()
+    except SettingsError as error:
+        hint = "Correct the MICROOS setting, or the file or variable that the message names."
+        return [checks.Error(each, hint, "MICROOS", "microos.E001") for each in error.errors]
+    return []
+
+
+def check_services(**options: Any) -> list[checks.CheckMessage]:
+    hint = "Its tasks won't run. Silence this warning if the project doesn't need them."
+    found = [checks.Warning(each, hint, id="microos.W001") for each in _project.import_project()]
+    try:
+        all_services()
+    except (SettingsError, ImportError) as error:
+        found.append(checks.Error(str(error), id="microos.E002"))
+    if any(each is not project_node for each in list(lazy_nodes)):
+        problem = "the project creates a node with microos.blocking.lazy, but the app has its own"
+        hint = f"Use {_project.APP}.node, and declare services in an app's services.py or tasks.py."
+        found.append(checks.Error(problem, hint, id="microos.E003"))
+    return found
+
+
+def check_backends(**options: Any) -> list[checks.CheckMessage]:
+    """Load our backends, which Django would otherwise do only when a request first needs them."""
+    found = []
+    for where, path in _configured_backends():
+        try:
+            import_string(path)
+        except ImportError as error:
+            found.append(checks.Error(str(error), obj=where, id="microos.E004"))
+    return found
+
+
+def _configured_backends() -> Iterator[tuple[str, str]]:
+    for setting in ("CACHES", "CHANNEL_LAYERS"):
+        for alias, entry in getattr(django_settings, setting, {}).items():
+            if (path := str(entry.get("BACKEND"))).startswith("microos."):
+                yield f"{setting}[{alias!r}]", path
+
+
+def check_storage(**options: Any) -> list[checks.CheckMessage]:
+    try:
+        settings = _project.project_options().settings
+    except SettingsError:
+        return []  # `check_settings` reports it.
+    if settings.data_dir or settings.seeds or settings.node or settings.join_token:
+        return []
+    problem = "there is no data directory, so a restart loses the queued tasks and the sessions"
+    hint = 'Set MICROOS = {"DATA_DIR": BASE_DIR / "data"}, or the variable MICROOS_DATA_DIR.'
+    return [checks.Warning(problem, hint, id="microos.W002")]

@@ -1,0 +1,88 @@
+"""Gives each handler and task the care for database connections that Django gives a request.
+
+Django keeps one connection for each thread and database, and only that thread may close it. With a
+connection pool, closing is what returns a connection to the pool.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import wraps
+from inspect import iscoroutinefunction
+from typing import Any
+
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+from django.db import close_old_connections, connections, reset_queries
+
+from microos.integrations.django import _testing
+from microos.service._serving import handler_scopes
+
+_thread = threading.local()
+
+
+def manage_connections() -> None:
+    """Apply this module to the functions of every node that opens from now on."""
+    if _with_connections not in handler_scopes:
+        handler_scopes.append(_with_connections)
+
+
+def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(function)
+    def run(*arguments: Any) -> Any:
+        _begin()
+        try:
+            return function(*arguments)
+        finally:
+            _end()
+
+    @wraps(function)
+    async def run_async(*arguments: Any) -> Any:
+        # The ORM runs in a thread. Without a context, all handlers would queue for the same one.
+        async with ThreadSensitiveContext() as context:
+            if _testing.has_transaction():
+                await sync_to_async(_begin)()
+            try:
+                return await function(*arguments)
+            finally:
+                if context in SyncToAsync.context_to_thread_executor:  # It has used its thread.
+                    await sync_to_async(_close_all)()
+
+    return run_async if iscoroutinefunction(function) else run
+
+
+def _begin() -> None:
+    reset_queries()
+    close_old_connections()
+    _testing.borrow_connections()
+
+
+def _end() -> None:
+    _testing.return_connections()
+    close_old_connections()
+    if not hasattr(_thread, "persistent"):
+        _thread.persistent = _PersistentConnections()
+    _thread.persistent.connections = connections.all(initialized_only=True)
+
+
+def _close_all() -> None:
+    _testing.return_connections()
+    connections.close_all()
+
+
+class _PersistentConnections:
+    """Closes the connections that `CONN_MAX_AGE` keeps open, when their thread exits.
+
+    Idle threads exit after a few seconds. Their connections would otherwise stay open until the
+    next full garbage collection, while new threads open more.
+    """
+
+    def __init__(self) -> None:
+        self.connections: list[Any] = []
+        self._owner = threading.get_ident()
+
+    def __del__(self) -> None:
+        # After a fork, or when Python exits, another thread discards us.
+        if threading.get_ident() == self._owner:
+            for connection in self.connections:
+                connection.close()

@@ -1,0 +1,180 @@
+"""The node of a Django process, whose role depends on what the process turns out to be.
+
+| Process | How we know | Its node |
+|---|---|---|
+| a test | a test runner is on the stack | forms a private cluster, and serves |
+| a task's child process | `lazy_substitutes` | is the one that runs the task |
+| a web server | it creates a WSGI or ASGI handler | opens at once, and serves |
+| the worker command | it says so | opens at once, and serves |
+| any other command or script | | opens on first use, and serves nothing |
+
+Every process starts in the last row, so a server that uses the cache while Django is still being
+set up gets a node that serves nothing. `_serve` replaces that node.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures.thread  # noqa: F401 - its exit hook must be registered before ours
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial
+from traceback import walk_stack
+from typing import Any
+
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import ManagementUtility
+
+from microos import blocking
+from microos._base.test_runs import current_test_run
+from microos._execution.current_node import lazy_nodes, lazy_substitutes
+from microos._execution.portal.background_loop import open_with_background_loop
+from microos._execution.portal.front_ends import front_ends_of
+from microos._execution.portal.node_thread import NodeThread
+from microos._execution.portal.threads import ThreadBlock
+from microos._node.internals import features_of, record_exit
+from microos._node.node import Node
+from microos._startup.open import opener
+from microos.integrations._frameworks import default_nodes, logger
+from microos.integrations.django import _project, _testing
+from microos.service._service import Service
+from microos.settings import Settings
+
+
+def is_called_by(*functions: Callable[..., Any]) -> bool:
+    """Return whether any of these functions is on the calling thread's stack."""
+    codes = [function.__code__ for function in functions]
+    return any(frame.f_code in codes for frame, _ in walk_stack(sys._getframe()))
+
+
+class ProjectNode(blocking.LazyNode):
+    """A lazy node that chooses its settings and services when it opens."""
+
+    def __init__(self) -> None:
+        super().__init__(self._block_for_role)
+        self._command = ""
+        """The management command that this process runs, if any."""
+        self._is_serving = False
+        self._has_project_services = False
+        self._opened_for_test = False
+        self._task_backends: list[str] | None = None
+        """The entries of `TASKS` that the node of a test run serves."""
+
+    def _note_command(self) -> None:
+        """Record the management command. Call this while Django is being set up."""
+        if is_called_by(ManagementUtility.execute):
+            self._command = sys.argv[1] if len(sys.argv) > 1 else "help"
+
+    def _is_test(self) -> bool:
+        return self._command == "test" or current_test_run() is not None
+
+    def _serve(self, *, has_project_services: bool) -> bool:
+        """Make this process a server or a worker, and return False if it already was one."""
+        with self._lock:
+            if self._is_serving:
+                return False
+            self._is_serving = True
+            self._has_project_services = has_project_services
+        self.close()
+        return True
+
+    def _opened(self) -> Any:
+        if lazy_substitutes:
+            # The child may still be importing the project, so we can't ask for a service by name.
+            return next(iter(lazy_substitutes.values()))()
+        if self._is_incomplete_for_test():
+            self.close()
+        return super()._opened()
+
+    def _is_incomplete_for_test(self) -> bool:
+        """Return whether the node opened before setup ended, or before a test overrode `TASKS`."""
+        if not (self._opened_for_test and apps.ready and self._node is not None):
+            return False
+        served = self._task_backends
+        return served is None or not set(_project.task_backend_aliases()) <= set(served)
+
+    def _block_for_role(self) -> ThreadBlock:
+        if self not in lazy_nodes:
+            raise ImproperlyConfigured(f'add "{_project.APP}" to INSTALLED_APPS to use its node')
+        settings = _project.project_options().settings
+        self._opened_for_test = self._is_test()
+        if self._opened_for_test:
+            services = all_services() if apps.ready else []  # An app may use the cache on import.
+            self._task_backends = _project.task_backend_aliases() if apps.ready else None
+            return _block(_testing.private_settings(settings), services, is_test=True)
+        if not self._is_serving:
+            return _block(self._as_visitor(settings), [])
+        if self._has_project_services:
+            return _block(settings, all_services())
+        return _block(settings, [Service(_project.service_name())])
+
+    def _as_visitor(self, settings: Settings) -> Settings:
+        """Return the settings for a command or a script.
+
+        With only a data directory, `find_cluster` makes the process a client of the server in it.
+        While the server is stopped, as during `migrate`, the process opens the directory itself.
+        """
+        has_remote_cluster = bool(settings.seeds) or settings.join_token is not None
+        must_search = bool(self._command) and settings.data_dir is None
+        if has_remote_cluster or must_search:
+            return settings.replace(client=True)
+        return settings
+
+
+def all_services() -> list[Service]:
+    """Return the project's own service, which names the node, and those of its apps.
+
+    Raises:
+        SettingsError: If two services have the same name, or `TASKS` is invalid.
+    """
+    _project.import_project()
+    own = Service(_project.service_name())
+    if _project.task_backend_aliases():
+        from microos.integrations.django._task_backend import queue_service  # It needs an extra.
+
+        own = queue_service()
+    return [own, *_project.declared_services()]
+
+
+def _block(settings: Settings, services: list[Service], *, is_test: bool = False) -> ThreadBlock:
+    """Like `blocking.open`, but with an event loop for the `async def` functions."""
+    open_node = opener(services, (), settings, (), None, False)
+
+    def for_threads(opened: Node) -> Any:
+        if is_test:
+            features_of(opened).task_store.after_enqueue = _testing.run_within_test
+        return front_ends_of(opened).node_for_threads
+
+    start = partial(NodeThread, open_with_background_loop(open_node))
+    return ThreadBlock(start, for_threads, abort=Node.abort_shutdown, on_exit=record_exit)
+
+
+project_node = ProjectNode()
+
+node: blocking.LazyNode = project_node
+"""The process's node with the blocking API, for views, signal receivers, commands and tests.
+
+In an `async def` function, call `microos.current_node()` instead, and await its methods.
+"""
+
+# Importing this module mustn't make `current_node()` open a node, but installing the app does.
+del lazy_nodes[project_node]
+
+
+def install_node() -> None:
+    """Make the project's node the one that `current_node()` and the backends use."""
+    project_node._note_command()
+    lazy_nodes[project_node] = ProjectNode._opened
+    default_nodes[:] = [project_node]
+    # Left alone, the node would drain after Python has shut down its thread pools, and the running
+    # tasks couldn't use `sync_to_async` any more. Unlike `atexit`, this hook runs before that.
+    threading._register_atexit(close_node)  # type: ignore[attr-defined]
+
+
+def close_node() -> None:
+    """Stop the node on the way out, where an exception would skip the other exit hooks."""
+    try:
+        project_node.close()
+    except Exception:
+        logger.exception("the node did not shut down cleanly")

@@ -1,0 +1,130 @@
+"""What a Django project tells the app: its `MICROOS` setting, and the services in its apps."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings as django_settings
+from django.utils.module_loading import module_has_submodule
+
+from microos._base.fields import TABLES
+from microos.errors import SettingsError
+from microos.service._service import Service
+from microos.settings import Settings
+
+APP = "microos.integrations.django"
+
+DISCOVERED_MODULES = ("tasks", "services")
+
+
+@dataclass(frozen=True)
+class ProjectOptions:
+    """The `MICROOS` setting, validated."""
+
+    settings: Settings
+    service: str
+    """The name of the project's own service, which runs the tasks of `django.tasks`."""
+    serve: bool
+    """Whether web servers provide the services, instead of leaving that to the worker command."""
+
+
+def project_options() -> ProjectOptions:
+    """Return the project's options. As everywhere, `MICROOS_*` variables take precedence.
+
+    Raises:
+        SettingsError: If any of them is invalid.
+    """
+    given = _given_options()
+    serve = given.pop("serve", True)
+    given.pop("service", None)
+    if not isinstance(serve, bool):
+        raise SettingsError([f"serve: expected True or False, got {serve!r}"])
+    return ProjectOptions(Settings.load(defaults=given), service_name(), serve)
+
+
+def service_name() -> str:
+    """Return the name of the project's own service, such as `django.mysite`."""
+    project = getattr(django_settings, "ROOT_URLCONF", "project")
+    package = getattr(project, "__name__", str(project)).partition(".")[0]
+    name = _given_options().get("service", f"django.{package}")
+    try:
+        return Service(name).name
+    except (TypeError, ValueError) as error:
+        raise SettingsError([f"service: {error}"]) from None
+
+
+def _given_options() -> dict[str, Any]:
+    given = getattr(django_settings, "MICROOS", {})
+    if not isinstance(given, Mapping):
+        example = '{"DATA_DIR": BASE_DIR / "data"}'
+        raise SettingsError([f"expected a dictionary such as {example}, got {given!r}"])
+    return _with_lowercase_names(given)
+
+
+def _with_lowercase_names(given: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
+    """Turn Django's customary `DATA_DIR` into `data_dir`, but leave the keys of tables alone."""
+    lowered: dict[str, Any] = {}
+    for key, value in given.items():
+        name = str(key).lower()
+        if isinstance(value, Mapping) and f"{prefix}{name}" not in TABLES:
+            value = _with_lowercase_names(value, f"{prefix}{name}.")
+        lowered[name] = value
+    return lowered
+
+
+def import_project() -> list[str]:
+    """Import each app's `tasks` and `services`, and the URLs. Return the problems with libraries.
+
+    A server imports the URLs anyway. A task must see the same signal receivers, wherever it runs.
+    """
+    problems = []
+    for app in apps.get_app_configs():
+        for name in DISCOVERED_MODULES:
+            if not module_has_submodule(app.module, name):
+                continue
+            try:
+                import_module(f"{app.name}.{name}")
+            except ModuleNotFoundError as error:
+                # Many libraries ship optional tasks for Celery, which need not be installed.
+                if {"site-packages", "dist-packages"}.isdisjoint(Path(app.path).parts):
+                    raise
+                problems.append(f"cannot import {app.name}.{name}: {error}")
+    urls = getattr(django_settings, "ROOT_URLCONF", None)
+    if isinstance(urls, str):
+        import_module(urls)
+    return problems
+
+
+def declared_services() -> list[Service]:
+    """Return the services in the imported modules of the installed apps.
+
+    Raises:
+        SettingsError: If two of them have the same name.
+    """
+    packages = tuple(f"{app.name}." for app in apps.get_app_configs() if app.name != APP)
+    found: dict[str, Service] = {}
+    origins: dict[str, str] = {}
+    for module_name, module in sys.modules.copy().items():
+        if not f"{module_name}.".startswith(packages):
+            continue
+        # `isinstance` would evaluate Django's lazy objects.
+        values = list(getattr(module, "__dict__", {}).values())
+        for service in (each for each in values if issubclass(type(each), Service)):
+            origin = origins.setdefault(service.name, module_name)
+            if found.setdefault(service.name, service) is not service:
+                problem = f"{origin} and {module_name} both create a service {service.name!r}"
+                raise SettingsError([f"{problem}; rename one, or import it from the other module"])
+    return [found[name] for name in sorted(found)]
+
+
+def task_backend_aliases() -> list[str]:
+    """Return the entries of `TASKS` that name our backend."""
+    configured = getattr(django_settings, "TASKS", {})
+    backend = f"{APP}.MicroosTaskBackend"
+    return [alias for alias, each in configured.items() if each.get("BACKEND") == backend]

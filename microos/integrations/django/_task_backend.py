@@ -1,0 +1,383 @@
+"""The backend for `django.tasks`, and for its backport `django_tasks`.
+
+Django identifies a task by its import path, and needs no worker to know it in advance. Each queue
+is therefore one microos task, which takes that path as an argument. This also makes priorities
+apply to the whole queue, as Django defines them, instead of to each function.
+
+    send_mail.enqueue("ann")  ─▶  django.mysite.default(QueuedCall("mail.tasks.send_mail", ["ann"]))
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+from inspect import iscoroutinefunction
+from traceback import format_exception
+from typing import Any, Self
+
+import django
+import msgspec
+from asgiref.sync import sync_to_async
+from django.apps import apps
+from django.conf import settings
+from django.core import checks
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from microos._base.extras import missing_extra
+from microos._endpoints.remote import remote
+from microos._node.node import current_node
+from microos.errors import ConflictError, RejectedError, SettingsError
+from microos.integrations._frameworks import process_node
+from microos.integrations.django import _project
+from microos.service._service import Service
+from microos.task._current import current_task
+from microos.task._record import TaskDetails
+
+if django.VERSION >= (6, 0):
+    from django.tasks import base, signals
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+    from django.utils.json import normalize_json as as_json
+else:
+    try:
+        from django_tasks import base, signals
+        from django_tasks.backends.base import BaseTaskBackend
+        from django_tasks.exceptions import InvalidTaskError as InvalidTask
+        from django_tasks.exceptions import TaskResultDoesNotExist
+        from django_tasks.utils import normalize_json as as_json
+    except ImportError as error:
+        raise ImportError(missing_extra("django.tasks on Django 5", "django-tasks")) from error
+
+OPTIONS = (
+    *("attempts", "timeout", "backoff", "concurrency", "global_concurrency", "rate"),
+    *("max_crashes", "max_interruptions", "executor"),
+)
+"""The parameters of `Service.task` that a backend's `OPTIONS` can set, in either case."""
+
+STATUSES = {
+    "running": "RUNNING",
+    "succeeded": "SUCCESSFUL",
+    "failed": "FAILED",
+    "cancelled": "FAILED",
+}
+"""Django's status for each state of a task. Those that are missing count as `READY`."""
+
+
+class QueuedCall(msgspec.Struct):
+    """What is stored of a Django task."""
+
+    path: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    backend: str
+    queue_name: str
+    priority: int
+    run_after: datetime | None
+    enqueued_at: datetime
+
+    def load(self) -> Any:
+        """Return the Django task, with the options that it was enqueued with."""
+        return replace(
+            _import_task(self.path),
+            backend=self.backend,
+            queue_name=self.queue_name,
+            priority=self.priority,
+            run_after=self.run_after,
+        )
+
+    def result(self, task: Any, id: str) -> Any:
+        """Return the `TaskResult` of a task that hasn't started."""
+        return base.TaskResult(
+            task=task,
+            id=id,
+            status=base.TaskResultStatus.READY,
+            enqueued_at=self.enqueued_at,
+            started_at=None,
+            finished_at=None,
+            last_attempted_at=None,
+            args=self.args,
+            kwargs=self.kwargs,
+            backend=self.backend,
+            errors=[],
+            worker_ids=[],
+        )
+
+
+class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
+    """A backend for `django.tasks` that stores tasks durably, and runs them in the cluster.
+
+    It supports priorities, `run_after`, results and `async def` tasks. A `def` task runs in a child
+    process. As with Django's other backends, a task that raises an exception isn't retried, but one
+    whose worker stops or crashes is.
+
+    While the cluster is unavailable, methods raise `microos.UnavailableError` or
+    `microos.UncertainError` within 5 seconds, since Django defines no error for that.
+
+    Args:
+        alias: The backend's name in `TASKS`.
+        params: Its entry there. `OPTIONS` takes the options of `Service.task`, such as `ATTEMPTS`
+            (1 by default) or `TIMEOUT` (600 seconds), which apply to each queue.
+
+    Example:
+        >>> TASKS = {"default": {"BACKEND": "microos.integrations.django.MicroosTaskBackend"}}
+    """
+
+    supports_defer: bool = True
+    """Tells Django that `run_after` works."""
+    supports_async_task: bool = True
+    """Tells Django that `async def` tasks work."""
+    supports_get_result: bool = True
+    """Tells Django that any process can retrieve a result, for `task.result_ttl` seconds."""
+    supports_priority: bool = True
+    """Tells Django that the tasks of a queue start in the order of their priorities."""
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Store a task, and return its `TaskResult`."""
+        self.validate_task(task)
+        if _import_task(task.module_path).func is not task.func:
+            raise InvalidTask(f"{task.module_path} is another task; give each its own name")
+        call = QueuedCall(
+            path=task.module_path,
+            args=as_json(args),
+            kwargs=as_json(kwargs),
+            backend=self.alias,
+            queue_name=task.queue_name,
+            priority=int(task.priority),
+            run_after=task.run_after,
+            enqueued_at=timezone.now(),
+        )
+        # Without `QUEUES`, any name is allowed, so workers can't know them in advance.
+        queue = task.queue_name if self.queues else base.DEFAULT_TASK_QUEUE_NAME
+        name = _function_name(self.alias, queue, is_async=iscoroutinefunction(task.func))
+        due = None if call.run_after is None else call.run_after.timestamp()
+        tasks = process_node().tasks.with_options(priority=call.priority, at=due)
+        handle = tasks.enqueue(remote(f"{_project.service_name()}.{name}", returns=Any), call)
+        result = call.result(task, handle.id)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return a task's current `TaskResult`, or raise `TaskResultDoesNotExist`."""
+        tasks = process_node().tasks
+        try:
+            handle = tasks.get(str(result_id))
+            details = handle.details()
+            (stored,) = details.arguments.values()
+            call = msgspec.convert(stored, QueuedCall)
+        except (ValueError, ConflictError) as error:  # It can't be the ID of a Django task.
+            raise TaskResultDoesNotExist(result_id) from error
+        except RejectedError as error:
+            if error.reason != "unknown_task":
+                raise
+            raise TaskResultDoesNotExist(result_id) from error
+        result = call.result(call.load(), handle.id)
+        _set(result, **_progress(details), errors=_errors(details))
+        return result
+
+    def check(self, **kwargs: Any) -> list[Any]:
+        """Return the problems with this backend's settings, for Django's system check."""
+        where = f"TASKS[{self.alias!r}]"
+        if not apps.is_installed(_project.APP):
+            hint = f'Add "{_project.APP}" to INSTALLED_APPS.'
+            return [checks.Error("no process would run the tasks", hint, where, "microos.E005")]
+        return []
+
+
+def _import_task(path: str) -> Any:
+    """Return the task at an import path. Whoever can enqueue must not be able to run other code."""
+    try:
+        task = import_string(path)
+    except ImportError as error:
+        raise InvalidTask(f"cannot import the task {path}: {error}") from error
+    if not hasattr(type(task), "get_backend"):
+        raise InvalidTask(f"{path} is not a task; decorate the function with @task")
+    return task
+
+
+def _set(result: Any, **fields: Any) -> None:
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)  # This is how Django's own backends update one.
+
+
+def _progress(details: TaskDetails) -> dict[str, Any]:
+    """Return the fields of a `TaskResult` that describe a task's attempts."""
+    status = details.status
+    workers = [attempt.worker for attempt in details.history]
+    if status.state == "running":
+        workers.append(status.worker)
+    first_start = details.history[0].started if details.history else status.started
+    return {
+        "status": base.TaskResultStatus(STATUSES.get(status.state, "READY")),
+        "started_at": _as_datetime(first_start),
+        "last_attempted_at": _as_datetime(status.started),
+        "finished_at": _as_datetime(status.finished),
+        "worker_ids": workers,
+        "_return_value": details.result,
+    }
+
+
+def _as_datetime(unix_time: float) -> datetime | None:
+    if not unix_time:
+        return None
+    return datetime.fromtimestamp(unix_time, UTC if settings.USE_TZ else None)
+
+
+def _errors(details: TaskDetails) -> list[Any]:
+    """Return a `TaskError` for each attempt that has failed, and for any other reason to fail."""
+    texts = [attempt.error for attempt in details.history if attempt.outcome == "failed"]
+    last_outcome = details.history[-1].outcome if details.history else ""
+    if STATUSES.get(details.status.state) == "FAILED" and last_outcome != "failed":
+        texts.append(details.status.error or f"the task was {details.status.state}")
+    errors = []
+    for number, text in enumerate(texts, 1):
+        path = _exception_path(text, details.traceback)
+        # Only the latest traceback is stored.
+        has_traceback = path is not None and number == len(texts)
+        errors.append(
+            base.TaskError(
+                exception_class_path=path or "microos.errors.RemoteError",
+                traceback=details.traceback if has_traceback else text,
+            )
+        )
+    return errors
+
+
+def _exception_path(error: str, traceback: str) -> str | None:
+    """Return the import path of the class in an error such as `Declined: no funds`, if known."""
+    name = re.escape(error.partition(":")[0])
+    paths = re.findall(rf"^[ |]*((?:\w+\.)*{name})(?::|$)", traceback, re.MULTILINE)
+    if not paths:
+        return None  # The attempt crashed or timed out.
+    path: str = paths[-1]
+    return path if "." in path else f"builtins.{path}"
+
+
+# The worker's side.
+
+
+def _run(call: QueuedCall) -> Any:
+    with _Attempt(call) as attempt:
+        return attempt.succeed(attempt.task.call(*attempt.arguments, **call.kwargs))
+
+
+async def _run_async(call: QueuedCall) -> Any:
+    # The receivers of Django's signals may use the database, so they need a thread.
+    attempt = _Attempt(call)
+    await sync_to_async(attempt.__enter__)()
+    try:
+        value = attempt.succeed(await attempt.task.acall(*attempt.arguments, **call.kwargs))
+    except Exception as error:
+        await sync_to_async(attempt.__exit__)(type(error), error, error.__traceback__)
+        raise
+    await sync_to_async(attempt.__exit__)(None, None, None)
+    return value
+
+
+class _Attempt:
+    """Keeps the `TaskResult` of a running task, and sends Django's signals about it."""
+
+    def __init__(self, call: QueuedCall) -> None:
+        self.task = call.load()
+        self._result = call.result(self.task, current_task().id)
+        self.arguments = list(call.args)
+        if self.task.takes_context:
+            self.arguments.insert(0, base.TaskContext(task_result=self._result))
+
+    def __enter__(self) -> Self:
+        now = timezone.now()
+        _set(
+            self._result,
+            status=base.TaskResultStatus.RUNNING,
+            started_at=now,
+            last_attempted_at=now,
+            # Django counts the attempts by this list. Asking who made the earlier ones could fail.
+            worker_ids=[""] * (current_task().attempt - 1) + [current_node().name],
+        )
+        signals.task_started.send(MicroosTaskBackend, task_result=self._result)
+        return self
+
+    def succeed(self, value: Any) -> Any:
+        """Record and return the task's return value, which Django requires to be like JSON."""
+        value = as_json(value)
+        _set(self._result, status=base.TaskResultStatus.SUCCESSFUL, _return_value=value)
+        return value
+
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: object) -> None:
+        _set(self._result, finished_at=timezone.now())
+        if error is not None:
+            _set(self._result, status=base.TaskResultStatus.FAILED)
+            self._result.errors.append(
+                base.TaskError(
+                    exception_class_path=f"{kind.__module__}.{kind.__qualname__}",
+                    traceback="".join(format_exception(error)),
+                )
+            )
+        # The task has had its effect, so a faulty receiver mustn't change its outcome.
+        signals.task_finished.send_robust(MicroosTaskBackend, task_result=self._result)
+
+
+def _function_name(alias: str, queue: str, *, is_async: bool) -> str:
+    name = queue if alias == base.DEFAULT_TASK_BACKEND_ALIAS else f"{alias}:{queue}"
+    return re.sub(r"[.*]", "_", f"{name}:async" if is_async else name)
+
+
+def queue_service() -> Service:
+    """Return the project's own service, with a `def` and an `async def` task for each queue.
+
+    Raises:
+        SettingsError: If a backend's `OPTIONS` are invalid.
+    """
+    service = Service(_project.service_name())
+    for alias in _project.task_backend_aliases():
+        entry = settings.TASKS[alias]
+        try:
+            options = _task_options(entry.get("OPTIONS", {}))
+            for queue in dict.fromkeys(entry.get("QUEUES") or [base.DEFAULT_TASK_QUEUE_NAME]):
+                for is_async in (False, True):
+                    name = _function_name(alias, queue, is_async=is_async)
+                    service.task(name=name, **options)(_new_runner(name, is_async=is_async))
+        except (TypeError, ValueError) as error:
+            raise SettingsError([f"TASKS[{alias!r}]: {error}"]) from None
+    return service
+
+
+def _task_options(given: Mapping[str, Any]) -> dict[str, Any]:
+    options: dict[str, Any] = {"attempts": 1}
+    if "DJANGO_SETTINGS_MODULE" not in os.environ:
+        options["executor"] = "thread"  # A child couldn't repeat `settings.configure`.
+    for name, value in given.items():
+        if name.lower() not in OPTIONS:
+            raise ValueError(f"unknown option {name!r}; choose from {', '.join(OPTIONS).upper()}")
+        options[name.lower()] = value
+    return options
+
+
+def _new_runner(name: str, *, is_async: bool) -> Callable[..., Any]:
+    """Return a function for one task, since a function can be declared only once."""
+
+    def run(call: QueuedCall) -> Any:
+        return _run(call)
+
+    async def run_async(call: QueuedCall) -> Any:
+        return await _run_async(call)
+
+    runner = run_async if is_async else run
+    runner.__qualname__ = f"runners.{name}"
+    setattr(runners, name, runner)
+    return runner
+
+
+class _Runners:
+    """Lets a child process import a queue's function, which depends on the project's settings."""
+
+    def __getattr__(self, name: str) -> Any:
+        if not name.startswith("__") and not vars(self):
+            queue_service()
+        return object.__getattribute__(self, name)
+
+
+runners = _Runners()

@@ -1,0 +1,108 @@
+"""The private cluster of a test run, and how its tasks get along with `TestCase`.
+
+`TestCase` wraps each test in a transaction that is never committed, so only the test's own
+connection can see its rows. Handlers and tasks therefore borrow that connection. Two threads must
+not use it at once, so `enqueue` waits for the task's first attempt, as a call waits for its handler.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+from weakref import WeakSet
+
+import trio
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from microos.errors import RejectedError
+from microos.settings import Settings
+from microos.task._current import running_attempt
+from microos.task._record import FINISHED
+from microos.task._tasks import TaskHandle
+
+POLL_INTERVAL = 0.005
+"""Seconds between checks of whether a task has run."""
+
+START_TIMEOUT = 5.0
+"""Seconds to wait for a task to start. It may have no worker, or be held back by a limit."""
+
+_main_connections: WeakSet[Any] = WeakSet()
+"""The connections of the main thread, in which tests run."""
+
+_transactions: dict[str, Any] = {}
+"""The transaction of the test that enqueued each unfinished task, by the task's ID."""
+
+_borrower = threading.local()
+
+
+def private_settings(project: Settings) -> Settings:
+    """Return settings that lead neither to the project's cluster nor to its external engines."""
+    return Settings.local(
+        config=project.config,
+        kv={"require_data_dir": False},
+        # A child process would use the real database, and miss the test's mocks.
+        task={"executor": "thread", "schedules": False},
+    )
+
+
+def watch_connections() -> None:
+    connection_created.connect(_note_connection)
+
+
+def _note_connection(connection: Any, **details: object) -> None:
+    if threading.current_thread() is threading.main_thread():
+        _main_connections.add(connection)
+
+
+def _test_transactions() -> dict[Any, list[Any]]:
+    """Return the `atomic` blocks that `TestCase` has opened, outermost first, by connection."""
+    found = {}
+    for connection in list(_main_connections):
+        if blocks := [each for each in list(connection.atomic_blocks) if each._from_testcase]:
+            found[connection] = blocks
+    return found
+
+
+def has_transaction() -> bool:
+    """Return whether a `TestCase` is running."""
+    return bool(_test_transactions())
+
+
+def borrow_connections() -> None:
+    """Make this thread use the connections of the running `TestCase`, if there is one.
+
+    Raises:
+        RejectedError: If this is a delayed or retried task of a test that has ended.
+    """
+    transactions = _test_transactions()
+    attempt = running_attempt.get()
+    origin = None if attempt is None else _transactions.get(attempt.task.id)
+    if origin is not None and not any(origin in blocks for blocks in transactions.values()):
+        raise RejectedError("the test that enqueued this task has ended")
+    _borrower.own = {}
+    for connection in transactions:
+        _borrower.own[connection] = connections[connection.alias]
+        connection.inc_thread_sharing()
+        connections[connection.alias] = connection
+
+
+def return_connections() -> None:
+    for borrowed, own in vars(_borrower).pop("own", {}).items():
+        connections[borrowed.alias] = own
+        borrowed.dec_thread_sharing()
+
+
+async def run_within_test(handle: TaskHandle[Any]) -> None:
+    """In a `TestCase`, wait until a task that is due has made its first attempt."""
+    transactions = _test_transactions()
+    if not transactions:
+        return
+    _transactions[handle.id] = next(iter(transactions.values()))[-1]
+    give_up_at = trio.current_time() + START_TIMEOUT
+    while (state := (await handle.status()).state) in ("queued", "running"):
+        if state == "queued" and trio.current_time() > give_up_at:
+            return
+        await trio.sleep(POLL_INTERVAL)
+    if state in FINISHED:
+        _transactions.pop(handle.id, None)
