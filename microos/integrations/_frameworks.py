@@ -102,7 +102,7 @@ async def awaitable_node() -> Any:
     import asyncio  # Threaded applications don't need it.
 
     node = process_node()
-    if isinstance(node, blocking.LazyNode):
+    if node in default_nodes:
         is_open = node._node is not None and not front_ends_of(node._node).portal.has_ended
         node = node._node if is_open else await asyncio.to_thread(node._opened)
     return front_ends_of(node).node_for_application

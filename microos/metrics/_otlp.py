@@ -44,6 +44,9 @@ CUMULATIVE = otel.AggregationTemporality.CUMULATIVE
 Key = tuple[str, tuple[str, ...]]
 """Identifies a series by metric name and label values."""
 
+_NOT_RECORDED: Any = None
+"""OTLP makes a histogram's extremes optional, but some versions of the SDK type them as floats."""
+
 
 class OtlpExporter(PeriodicExporter):
     """A context manager that pushes metrics to an OpenTelemetry collector over OTLP/HTTP.
@@ -148,6 +151,6 @@ def _histogram_point(
         positive=otel.Buckets(first, [found.buckets.get(i, 0) for i in range(first, last + 1)]),
         negative=otel.Buckets(0, []),
         flags=0,
-        min=None,
-        max=None,
+        min=_NOT_RECORDED,
+        max=_NOT_RECORDED,
     )

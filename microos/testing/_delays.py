@@ -9,6 +9,7 @@ from microos import aio, blocking
 from microos._base.arguments import require_seconds
 from microos._base.codec import encode
 from microos._cluster.consensus.batches import in_batches
+from microos._execution.current_node import lazy_nodes
 from microos._execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos._node.node import Node
@@ -59,7 +60,13 @@ def run_tasks(node: Any, *, timeout: float = TIMEOUT) -> Any:
         ['Ann']
     """
     require_seconds("timeout", timeout)
+    node = _opened(node)
     return run_in(node, _run_tasks(handle_of(node), timeout))
+
+
+def _opened(node: Any) -> Any:
+    """Return the node behind a lazy one, such as the Django app's."""
+    return lazy_nodes[node](node) if node in lazy_nodes else node
 
 
 async def _run_tasks(node: Node, timeout: float) -> None:
@@ -111,6 +118,7 @@ def skip_delays(node: Any) -> Any:
         ...     print(await microos.testing.skip_delays(worker), await handle.result())
         ['ann'] reminded Ann
     """
+    node = _opened(node)
     return run_in(node, _skip_delays(handle_of(node)))
 
 

@@ -31,7 +31,8 @@ from hypothesis import strategies as st
 import microos
 from microos import aio, blocking
 from microos._execution.current_node import using_node
-from microos.integrations.django import MicroosCache, ProbeMiddleware, SessionStore
+from microos.integrations.django import MicroosCache, SessionStore
+from microos.integrations.django._middleware import NodeMiddleware
 from tests.integrations.django_project import configure_django
 from tests.proc.processes import TIMEOUT, eventually
 from tests.servers.caches import private
@@ -377,7 +378,7 @@ def test_cached_pages_and_sessions_work_under_wsgi_and_asgi() -> None:
 
 
 def test_a_probe_has_no_body_in_response_to_head(node: blocking.Node) -> None:
-    middleware = ProbeMiddleware(lambda request: HttpResponse(status=404))
+    middleware = NodeMiddleware(lambda request: HttpResponse(status=404))
 
     with using_node(node):
         get = middleware(RequestFactory().get("/microos/health/live"))

@@ -105,14 +105,11 @@ from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
 
-node = microos.blocking.lazy(stock)
 settings.configure(
     ALLOWED_HOSTS=["shop"],
     ROOT_URLCONF=__name__,
-    MIDDLEWARE=[
-        "microos.integrations.django.ProbeMiddleware",
-        "django.middleware.common.CommonMiddleware",
-    ],
+    INSTALLED_APPS=["microos.integrations.django"],
+    MIDDLEWARE=["django.middleware.common.CommonMiddleware"],
 )
 urlpatterns = [path("visits", lambda request: HttpResponse(visit()))]
 app = get_wsgi_application()
@@ -123,7 +120,7 @@ GUNICORN = "gunicorn shop:app --config python:microos.integrations.gunicorn --bi
 HOSTS = {
     "FastAPI": (FASTAPI, "uvicorn shop:app --timeout-worker-healthcheck 60 --port {}"),
     "Flask": (FLASK, GUNICORN),
-    "Django": (DJANGO, GUNICORN),
+    "Django": (DJANGO, "gunicorn shop:app --bind 127.0.0.1:{}"),
     "microos run": ("", "microos run shop:stock --http 127.0.0.1:{}"),
 }
 

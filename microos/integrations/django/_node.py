@@ -48,7 +48,10 @@ def is_called_by(*functions: Callable[..., Any]) -> bool:
     return any(frame.f_code in codes for frame, _ in walk_stack(sys._getframe()))
 
 
-class ProjectNode(blocking.LazyNode):
+_LazyNode: Any = blocking.LazyNode  # Its stub shows a node's methods instead of its own.
+
+
+class ProjectNode(_LazyNode):  # type: ignore[misc]
     """A lazy node that chooses its settings and services when it opens."""
 
     def __init__(self) -> None:
@@ -142,8 +145,12 @@ def _block(settings: Settings, services: list[Service], *, is_test: bool = False
     open_node = opener(services, (), settings, (), None, False)
 
     def for_threads(opened: Node) -> Any:
+        store = features_of(opened).task_store
         if is_test:
-            features_of(opened).task_store.after_enqueue = _testing.run_within_test
+            store.after_enqueue = _testing.run_within_test
+        if settings.data_dir is not None and settings.data_dir.is_absolute():
+            # The server has the same settings, so it will find what the first `migrate` enqueues.
+            store.is_stray = lambda: False
         return front_ends_of(opened).node_for_threads
 
     start = partial(NodeThread, open_with_background_loop(open_node))

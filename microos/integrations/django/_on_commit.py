@@ -45,9 +45,9 @@ def enqueue_on_commit(task: Any, /, *arguments: Any, **keywords: Any) -> None:
         ...         enqueue_on_commit(ship, order.pk, delay=60)
     """
     if hasattr(task, "get_backend"):
-        from microos.integrations.django._task_backend import as_json  # It may need an extra.
+        from microos.integrations.django._task_backend import bind_call  # It may need an extra.
 
-        enqueue = partial(task.enqueue, *as_json(arguments), **as_json(keywords))
+        enqueue = bind_call(task, arguments, keywords)
     else:
         check_call(task, arguments, keywords)
         enqueue = partial(_enqueue, task, deepcopy(arguments), _copy_keywords(keywords))

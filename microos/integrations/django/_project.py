@@ -50,13 +50,17 @@ def project_options() -> ProjectOptions:
 
 def service_name() -> str:
     """Return the name of the project's own service, such as `django.mysite`."""
-    project = getattr(django_settings, "ROOT_URLCONF", "project")
-    package = getattr(project, "__name__", str(project)).partition(".")[0]
-    name = _given_options().get("service", f"django.{package}")
+    name = _given_options().get("service", f"django.{_project_package() or 'project'}")
     try:
         return Service(name).name
     except (TypeError, ValueError) as error:
         raise SettingsError([f"service: {error}"]) from None
+
+
+def _project_package() -> str:
+    """Return the package that holds the project's URLs, or an empty string."""
+    urls = getattr(django_settings, "ROOT_URLCONF", None)
+    return urls.partition(".")[0] if isinstance(urls, str) else ""
 
 
 def _given_options() -> dict[str, Any]:
@@ -95,19 +99,19 @@ def import_project() -> list[str]:
                 if {"site-packages", "dist-packages"}.isdisjoint(Path(app.path).parts):
                     raise
                 problems.append(f"cannot import {app.name}.{name}: {error}")
-    urls = getattr(django_settings, "ROOT_URLCONF", None)
-    if isinstance(urls, str):
-        import_module(urls)
+    if _project_package():
+        import_module(django_settings.ROOT_URLCONF)
     return problems
 
 
 def declared_services() -> list[Service]:
-    """Return the services in the imported modules of the installed apps.
+    """Return the services in the imported modules of the installed apps and of the project.
 
     Raises:
         SettingsError: If two of them have the same name.
     """
-    packages = tuple(f"{app.name}." for app in apps.get_app_configs() if app.name != APP)
+    names = [_project_package(), *(app.name for app in apps.get_app_configs())]
+    packages = tuple(f"{name}." for name in names)
     found: dict[str, Service] = {}
     origins: dict[str, str] = {}
     for module_name, module in sys.modules.copy().items():

@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from inspect import iscoroutinefunction
 from traceback import format_exception
 from typing import Any, Self
@@ -187,6 +188,11 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         return []
 
 
+def bind_call(task: Any, args: Any, kwargs: Any) -> Callable[[], object]:
+    """Return a function that enqueues a task later, with a checked copy of its arguments."""
+    return partial(task.enqueue, *as_json(args), **as_json(kwargs))
+
+
 def _import_task(path: str) -> Any:
     """Return the task at an import path. Whoever can enqueue must not be able to run other code."""
     try:
@@ -306,13 +312,13 @@ class _Attempt:
         _set(self._result, status=base.TaskResultStatus.SUCCESSFUL, _return_value=value)
         return value
 
-    def __exit__(self, kind: Any, error: BaseException | None, traceback: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         _set(self._result, finished_at=timezone.now())
         if error is not None:
             _set(self._result, status=base.TaskResultStatus.FAILED)
             self._result.errors.append(
                 base.TaskError(
-                    exception_class_path=f"{kind.__module__}.{kind.__qualname__}",
+                    exception_class_path=f"{type(error).__module__}.{type(error).__qualname__}",
                     traceback="".join(format_exception(error)),
                 )
             )

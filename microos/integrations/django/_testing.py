@@ -2,7 +2,8 @@
 
 `TestCase` wraps each test in a transaction that is never committed, so only the test's own
 connection can see its rows. Handlers and tasks therefore borrow that connection. Two threads must
-not use it at once, so `enqueue` waits for the task's first attempt, as a call waits for its handler.
+not use it at once, so `enqueue` waits for the task's first attempt, as a call waits for its
+handler.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`manage.py microos_worker`, which serves the project's tasks and services without a web server."""
+"""`manage.py microos_worker`, which serves the project's services without a web server."""
 
 from __future__ import annotations
 

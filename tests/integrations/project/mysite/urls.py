@@ -1,0 +1,49 @@
+from django.db import transaction
+from django.http import JsonResponse
+from django.urls import path
+from orders import tasks
+
+import microos
+from microos.integrations.django import enqueue_on_commit, node
+
+
+def respond(value):
+    return JsonResponse(value, safe=False)
+
+
+def sync_view(request):
+    return respond(microos.current_node().call(tasks.double, 2))
+
+
+async def async_view(request):
+    current = microos.current_node()
+    numbers = [number async for number in current.call(tasks.count_to, 2)]
+    try:
+        outcome = node.call(tasks.double, 2)
+    except RuntimeError:
+        outcome = "RuntimeError"
+    return respond([await current.call(tasks.double, 2), numbers, outcome])
+
+
+def order(request, number):
+    with transaction.atomic():
+        enqueue_on_commit(tasks.ship, number)
+    return respond(None)
+
+
+def instances(request):
+    return respond([each.node for each in node.discovery.instances("orders")])
+
+
+def trace(request, id):
+    found = node.traces.get(id)
+    return respond([span.name for span in found.spans] if found else [])
+
+
+urlpatterns = [
+    path("sync", sync_view),
+    path("async", async_view),
+    path("orders/<int:number>", order),
+    path("instances", instances),
+    path("traces/<id>", trace),
+]

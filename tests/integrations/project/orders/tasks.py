@@ -1,0 +1,154 @@
+import asyncio
+import math
+import os
+import sys
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import django
+from asgiref.sync import sync_to_async
+from django.contrib.auth.models import Group
+from django.db import connection
+
+import microos
+from microos._node.internals import features_of
+from microos.integrations.django import node
+
+if django.VERSION >= (6, 0):
+    from django.tasks import task
+else:
+    from django_tasks import task
+
+orders = microos.Service("orders")
+
+
+@orders.task
+def ship(number):
+    Group.objects.create(name=f"shipped {number}")
+    Path("shipped").touch()
+
+
+@orders.rpc
+def double(number: int) -> int:
+    return 2 * number
+
+
+@orders.rpc
+async def count_to(limit: int) -> AsyncIterator[int]:
+    for number in range(limit):
+        yield number
+
+
+if "TICKS" in os.environ:
+
+    @orders.cron("* * * * * *", executor="thread")
+    def tick() -> None:
+        Path("ticked").touch()
+
+
+@orders.task
+async def linger() -> None:
+    Path("lingering").touch()
+    members = features_of(microos.current_node()).kernel.members
+    while members.shutdown_started_at == math.inf:  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    await Group.objects.acreate(name="lingered")
+    Path("lingered").touch()
+
+
+def backend_pid() -> int:
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid(), pg_sleep(0.05)")
+        return cursor.fetchone()[0]
+
+
+@orders.task(attempts=1)
+def query_in_child() -> int:
+    return backend_pid()
+
+
+@orders.task(attempts=1, executor="thread")
+def query_in_thread() -> int:
+    return backend_pid()
+
+
+@orders.task(attempts=1)
+async def query_in_loop() -> int:
+    return await sync_to_async(backend_pid)()
+
+
+@orders.rpc
+def query_and_fail() -> None:
+    backend_pid()
+    raise microos.RejectedError("no")
+
+
+@orders.task
+def group_names() -> list[str]:
+    return sorted(Group.objects.values_list("name", flat=True))
+
+
+@orders.task
+async def add_group(name: str) -> None:
+    await Group.objects.acreate(name=name)
+
+
+# The tasks of `django.tasks`.
+
+
+class DeclinedError(Exception):
+    pass
+
+
+@task
+def describe(*args, **kwargs):
+    is_child = "microos._task_process" in sys.modules or sys.argv[0].endswith("_task_process.py")
+    return {
+        "args": args,
+        "kwargs": kwargs,
+        "is_child": is_child,
+        "urls": "mysite.urls" in sys.modules,
+    }
+
+
+@task(queue_name="bulk.mail")
+async def count_groups():
+    return await Group.objects.acount()
+
+
+@task
+def decline():
+    raise DeclinedError("no funds")
+
+
+@task
+def return_a_set():
+    return {1}
+
+
+@task(backend="patient", takes_context=True)
+def succeed_on_third_attempt(context):
+    if context.attempt < 3:
+        raise ValueError("not yet")
+    return context.task_result.id
+
+
+@task
+def wait_for_file(name):
+    while not Path(name).exists():
+        time.sleep(0.02)
+
+
+@task
+def note(text):
+    with Path("notes").open("a") as notes:
+        notes.write(text)
+
+
+@task
+def note_twice(text):
+    note.call(text * 2)
+
+
+__all__ = ["node"]

@@ -1,0 +1,77 @@
+from contextlib import suppress
+
+from django.contrib.auth.models import Group
+from django.core.cache import cache
+from django.db import transaction
+from django.test import TestCase, TransactionTestCase
+
+import microos
+from microos.integrations.django import enqueue_on_commit, node
+from microos.testing import run_tasks, skip_delays
+from orders import tasks
+
+
+def groups():
+    return sorted(Group.objects.values_list("name", flat=True))
+
+
+class InTransactionTest(TestCase):
+    def test_the_cluster_is_private(self):
+        self.assertIsNone(cache.get("owner"))
+        cache.clear()
+
+    def test_tasks_share_the_transaction_and_have_run_when_enqueue_returns(self):
+        Group.objects.create(name="mine")
+
+        node.tasks.enqueue(tasks.add_group, "async")
+        self.assertEqual(groups(), ["async", "mine"])
+        self.assertEqual(node.tasks.enqueue(tasks.group_names).result(), ["async", "mine"])
+        result = tasks.count_groups.enqueue()
+        result.refresh()
+        self.assertEqual(result.return_value, 2)
+
+    def test_a_task_does_not_outlive_its_test(self):
+        with transaction.atomic():
+            # This is how `TestCase` marks a test's own block.
+            transaction.get_connection().atomic_blocks[-1]._from_testcase = True
+            handle = node.tasks.enqueue(tasks.add_group, "late", delay=3600)
+
+        skip_delays(node)
+
+        with self.assertRaisesRegex(
+            microos.RejectedError, "test that enqueued this task has ended"
+        ):
+            handle.result()
+
+
+class OnCommitTest(TransactionTestCase):
+    databases = frozenset({"default", "archive"})
+
+    def assert_groups(self, expected):
+        run_tasks(node)
+        self.assertEqual(groups(), expected)
+
+    def test_only_committed_work_is_enqueued(self):
+        with transaction.atomic():
+            enqueue_on_commit(tasks.add_group, "kept", id="kept")
+            with suppress(ZeroDivisionError), transaction.atomic():
+                enqueue_on_commit(tasks.add_group, "rolled back")
+                raise ZeroDivisionError
+            with self.assertRaises(microos.RejectedError):
+                node.tasks.get("kept").status()
+        self.assert_groups(["kept"])
+
+    def test_every_database_must_commit(self):
+        with suppress(ZeroDivisionError), transaction.atomic("archive"):
+            with transaction.atomic():
+                enqueue_on_commit(tasks.add_group, "rolled back")
+            raise ZeroDivisionError
+        enqueue_on_commit(tasks.add_group, "without a transaction")
+        self.assert_groups(["without a transaction"])
+
+    def test_wrong_arguments_roll_the_transaction_back(self):
+        for task, arguments in [(tasks.add_group, ()), (tasks.describe, (object(),))]:
+            with self.assertRaises(TypeError), transaction.atomic():
+                Group.objects.create(name="orphan")
+                enqueue_on_commit(task, *arguments)
+        self.assert_groups([])

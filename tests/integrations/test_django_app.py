@@ -1,0 +1,177 @@
+"""The Django app and the backend for `django.tasks`, in a project that has no glue code."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.environments import environment_with
+from tests.integrations.sites import Site
+from tests.proc.processes import TIMEOUT, eventually
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+PROJECT = Path(__file__).with_name("project")
+
+REQUIREMENTS = (
+    *("microos[cli,cron,django,django-tasks]", "gunicorn", "uvicorn"),
+    *("psycopg[binary,pool]", "pytest-django"),
+)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with closing(Site(tmp_path, environment_with(*REQUIREMENTS))) as site:
+        files = PROJECT.rglob("*.py")
+        site.write({str(each.relative_to(PROJECT)): each.read_text() for each in files})
+        site.variables["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+        yield site
+
+
+def wait_for(site: Site, name: str) -> None:
+    eventually((site.path / name).exists, f"a task creates the file {name}", timeout=4 * TIMEOUT)
+
+
+@pytest.mark.parametrize(
+    "server",
+    [
+        "gunicorn mysite.wsgi --workers 2",
+        "gunicorn mysite.wsgi --workers 2 --preload",
+        "uvicorn mysite.asgi:application",
+        "uvicorn mysite.asgi:application --workers 2",
+        "python -m django runserver",
+        "python -m django microos_worker",
+    ],
+)
+def test_a_server_serves_before_its_first_request_and_finishes_its_tasks(
+    server: str, site: Site
+) -> None:
+    site.run("python -m django migrate")
+    site.variables["TICKS"] = "1"
+    process = site.start(server)
+    wait_for(site, "ticked")
+
+    report = json.loads(site.run("python -m django visit"))
+    assert report == {"is_client": True, "serves": [], "has_master": False}
+    wait_for(site, "lingering")
+    site.stop(process)
+
+    # The task went on only once its node was draining, and then used the database.
+    wait_for(site, "lingered")
+    assert "Traceback" not in site.log
+
+
+def test_web_workers_can_leave_the_tasks_to_the_worker_command(site: Site) -> None:
+    site.variables["OPTIONS"] = '{"SERVE": false}'
+    site.run("python -m django migrate")
+    site.start("gunicorn mysite.wsgi")
+    site.wait_ready()
+
+    with site.client() as client:
+        assert client.get("/instances").json() == []
+        client.post("/orders/7")
+        worker = site.start("python -m django microos_worker")
+        wait_for(site, "shipped")
+        assert len(client.get("/instances").json()) == 1
+    site.stop(worker)
+
+    assert worker.returncode == 0, site.log
+
+
+def test_requests_are_traced_and_views_get_the_api_that_suits_them(site: Site) -> None:
+    site.run("python -m django migrate")
+    for server in ("gunicorn mysite.wsgi", "uvicorn mysite.asgi:application"):
+        process = site.start(server)
+        site.wait_ready()
+        trace = (b"a" if "wsgi" in server else b"b").hex() * 16
+        with site.client() as client:
+            assert client.get("/sync").json() == 4
+            assert client.get("/async").json() == [4, [0, 1], "RuntimeError"]
+            client.post("/orders/7", headers={"traceparent": f"00-{trace}-{'1' * 16}-01"})
+
+            def spans(trace: str = trace) -> set[str]:
+                return set(client.get(f"/traces/{trace}").json())
+
+            expected = {"POST /orders/<int:number>", "orders.ship"}
+            eventually(lambda: expected <= spans(), "the trace is complete", timeout=4 * TIMEOUT)  # noqa: B023
+        site.stop(process)
+
+
+def test_django_tasks_run_in_child_processes(site: Site) -> None:
+    site.run("python -m django migrate")
+    site.variables["OPTIONS"] = '{"TASK": {"PROCESSES": 1}}'
+    site.start("gunicorn mysite.wsgi")
+    site.wait_ready()
+
+    assert "\nOK\n" in site.run("python -m django check_against_server BackendChecks")
+
+
+@pytest.mark.parametrize("database", ["pool", "persistent"])
+def test_handlers_and_tasks_give_their_connections_back(
+    database: str, site: Site, postgresql: str
+) -> None:
+    site.use_postgresql(postgresql)
+    site.variables["DATABASE"] = database
+    site.run("python -m django migrate")
+    site.start("gunicorn mysite.wsgi")
+    site.wait_ready()
+
+    assert "\nOK\n" in site.run("python -m django check_against_server ConnectionChecks")
+    assert "Traceback" not in site.log
+
+
+def test_tests_get_a_private_cluster_however_they_are_launched(site: Site) -> None:
+    site.run("python -m django migrate")
+    site.start("gunicorn mysite.wsgi")
+    site.wait_ready()
+    remember = "from django.core.cache import cache; print(cache.get_or_set('owner', 'server'))"
+    site.run(f'python -m django shell -c "{remember}"')
+
+    assert "\nOK\n" in site.run("python -m django test orders.tests --parallel 2")
+    assert " passed" in site.run("pytest -q -p no:cacheprovider orders/tests.py")
+
+    show = "from django.core.cache import cache; print(cache.get('owner'))"
+    assert site.run(f'python -m django shell -v 0 -c "{show}"') == "server\n"
+
+
+def test_a_command_can_enqueue_while_the_server_is_stopped(site: Site) -> None:
+    enqueue = "import orders.tasks as t; t.node.tasks.enqueue(t.ship, 7)"
+    site.run("python -m django migrate")
+
+    site.run(f'python -m django shell -c "{enqueue}"')
+    assert not (site.path / "shipped").exists()
+    site.start("gunicorn mysite.wsgi")
+
+    wait_for(site, "shipped")
+
+
+LAZY = "import microos.blocking\nnode = microos.blocking.lazy()\n"
+TWIN = "import microos\ntwin = microos.Service('orders')\n"
+
+
+def test_mistakes_fail_the_system_check_and_the_startup(site: Site) -> None:
+    site.variables["OPTIONS"] = '{"DATADIR": "data", "RPC": {"TIMEOUT": "soon"}}'
+    site.write({"orders/services.py": LAZY + TWIN})
+
+    for output in (
+        site.run("python -m django check", status=1),
+        site.run("python -m django microos_worker", status=1),
+        site.run(f"gunicorn mysite.wsgi --bind {site.address}", status=3),
+    ):
+        assert "did you mean `data_dir`" in output
+        assert "rpc.timeout" in output
+        assert "both create a service 'orders'" in output
+        assert "Use microos.integrations.django.node" in output
+
+
+def test_the_tasks_backend_names_a_wrong_option_and_a_missing_extra(site: Site) -> None:
+    site.variables["TASK_OPTIONS"] = '{"RETRIES": 3}'
+    assert "choose from ATTEMPTS" in site.run("python -m django check", status=1)
+
+    site.variables |= environment_with("microos[cron,django]").variables
+    site.write({"orders/tasks.py": "", "mysite/urls.py": "urlpatterns = []"})
+    assert "requires the `django-tasks` extra" in site.run("python -m django check", status=1)
