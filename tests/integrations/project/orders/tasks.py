@@ -103,13 +103,9 @@ class DeclinedError(Exception):
 
 @task
 def describe(*args, **kwargs):
-    is_child = "microos._task_process" in sys.modules or sys.argv[0].endswith("_task_process.py")
-    return {
-        "args": args,
-        "kwargs": kwargs,
-        "is_child": is_child,
-        "urls": "mysite.urls" in sys.modules,
-    }
+    is_child = "microos._task_process" in sys.modules
+    has_urls = "mysite.urls" in sys.modules
+    return {"args": args, "kwargs": kwargs, "is_child": is_child, "urls": has_urls}
 
 
 @task(queue_name="bulk.mail")

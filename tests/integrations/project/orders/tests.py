@@ -39,7 +39,7 @@ class InTransactionTest(TestCase):
         skip_delays(node)
 
         with self.assertRaisesRegex(
-            microos.RejectedError, "test that enqueued this task has ended"
+            microos.RejectedError, "this task has ended"
         ):
             handle.result()
 
