@@ -1,4 +1,8 @@
-"""Authentication: calling a protected endpoint with a token. Requires the `auth` extra."""
+"""Authentication: calling a protected endpoint with a token.
+
+pip install '.[auth]'
+python examples/auth.py
+"""
 
 import asyncio
 

@@ -1,5 +1,6 @@
 """A chat room built on pub/sub. Each line that you type is sent to everyone else in the room.
 
+pip install .
 python examples/chat.py ann                              start a room and print its address
 python examples/chat.py bob --join 127.0.0.1:40001       join it from any number of other shells
 """

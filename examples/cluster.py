@@ -1,5 +1,6 @@
 """Demo: a cluster on this machine keeps working while its nodes are killed and restarted.
 
+    pip install '.[auth,cli,cron,http,pydantic,sql]'
     python examples/cluster.py [--nodes N] [--json] [--keep]
 
 The demo starts five `microos-node` daemons and three `microos run` processes, which are nodes too

@@ -1,4 +1,8 @@
-"""Dynamic configuration: a typed value shared by all nodes, with a watch, history and rollback."""
+"""Dynamic configuration: a typed value shared by all nodes, with a watch, history and rollback.
+
+pip install .
+python examples/config.py
+"""
 
 import asyncio
 from datetime import timedelta

@@ -1,4 +1,8 @@
-"""Databases: one node serves a SQLite file, and another writes and queries its records."""
+"""Databases: one node serves a SQLite file, and another writes and queries its records.
+
+pip install '.[sql]'
+python examples/db.py
+"""
 
 import asyncio
 from dataclasses import dataclass

@@ -1,4 +1,8 @@
-"""Service discovery: watch the instances of a service as they start and stop."""
+"""Service discovery: watch the instances of a service as they start and stop.
+
+pip install .
+python examples/discovery.py
+"""
 
 import asyncio
 

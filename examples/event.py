@@ -1,4 +1,8 @@
-"""Durable events: an event is redelivered to its consumer until the handler succeeds."""
+"""Durable events: an event is redelivered to its consumer until the handler succeeds.
+
+pip install .
+python examples/event.py
+"""
 
 import asyncio
 from typing import Any

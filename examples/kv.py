@@ -1,4 +1,8 @@
-"""The key-value store: typed buckets, atomic updates, compare-and-set, TTLs and scans."""
+"""The key-value store: typed buckets, atomic updates, compare-and-set, TTLs and scans.
+
+pip install .
+python examples/kv.py
+"""
 
 import asyncio
 

@@ -1,4 +1,8 @@
-"""Structured logging: attach fields to messages, and search the whole cluster's logs."""
+"""Structured logging: attach fields to messages, and search the whole cluster's logs.
+
+pip install .
+python examples/log.py
+"""
 
 import asyncio
 

@@ -1,4 +1,8 @@
-"""Metrics: counters and latency histograms, aggregated across the cluster."""
+"""Metrics: counters and latency histograms, aggregated across the cluster.
+
+pip install .
+python examples/metrics.py
+"""
 
 import asyncio
 

@@ -1,4 +1,8 @@
-"""Health checks: a service tests its dependencies, and callers avoid it while a check fails."""
+"""Health checks: a service tests its dependencies, and callers avoid it while a check fails.
+
+pip install .
+python examples/monitor.py
+"""
 
 import asyncio
 

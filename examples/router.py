@@ -1,4 +1,8 @@
-"""Canary release: send a share of the traffic to a new version, and then all of it."""
+"""Canary release: send a share of the traffic to a new version, and then all of it.
+
+pip install .
+python examples/router.py
+"""
 
 import asyncio
 from collections import Counter

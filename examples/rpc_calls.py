@@ -1,5 +1,6 @@
 """RPC: define a service, call it, and handle the three kinds of error.
 
+pip install .
 python examples/rpc_calls.py        runs the server and client in one process, then exits
 """
 

@@ -1,5 +1,6 @@
 """Streaming RPC: an export, an upload, and progress updates from a slow job.
 
+pip install .
 python examples/streams.py        starts a single-node cluster, runs each stream, and exits
 """
 

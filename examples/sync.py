@@ -1,4 +1,8 @@
-"""Distributed locks: two nodes take turns with increasing fencing tokens, then elect a leader."""
+"""Distributed locks: two nodes take turns with increasing fencing tokens, then elect a leader.
+
+pip install .
+python examples/sync.py
+"""
 
 import asyncio
 

@@ -1,4 +1,8 @@
-"""Distributed tracing: follow one request across all the nodes that handle it."""
+"""Distributed tracing: follow one request across all the nodes that handle it.
+
+pip install .
+python examples/trace.py
+"""
 
 import asyncio
 

@@ -36,7 +36,7 @@ ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 
 HEADING = re.compile(r"^##+ (.*)$", re.MULTILINE)
-PIP_INSTALL = re.compile(r"^ *pip install (.*)|`pip install ([^`]*)`", re.MULTILINE)
+PIP_INSTALL = re.compile(r"^ *pip install (.*)|`pip\s+install\s+([^`]*)`", re.MULTILINE)
 """A command on a line of its own, or in a sentence."""
 
 CHECKOUT = re.compile(r"^\.[./]*")
@@ -82,7 +82,7 @@ def clean_environment(page: str, *sections: str) -> Environment:
         sections: The headings of the later sections whose commands the reader has run too. The
             first section that installs anything always counts.
     """
-    commands = requirements_by_section((ROOT / page).read_text(encoding="utf-8"))
+    commands = requirements_by_section(page)
     if not commands:
         raise LookupError(f"{page} doesn't say what to install; give it a `pip install` command")
     requirements = list(next(iter(commands.values())))
@@ -95,9 +95,10 @@ def clean_environment(page: str, *sections: str) -> Environment:
     return environment_with(*requirements)
 
 
-def requirements_by_section(text: str) -> dict[str, list[str]]:
+def requirements_by_section(page: str) -> dict[str, list[str]]:
     """Return what a page installs, by heading. The introduction's heading is the empty string."""
-    parts = ["", *HEADING.split(text.replace("\\\n", ""))]
+    text = (ROOT / page).read_text(encoding="utf-8").replace("\\\n", "")
+    parts = ["", *HEADING.split(text)]
     found: dict[str, list[str]] = {}
     for heading, body in zip(parts[::2], parts[1::2], strict=True):
         for on_its_own, in_a_sentence in PIP_INSTALL.findall(body):
@@ -105,6 +106,12 @@ def requirements_by_section(text: str) -> dict[str, list[str]]:
                 if argument != "-e":
                     found.setdefault(heading, []).append(CHECKOUT.sub("microos", argument))
     return found
+
+
+def matching(*patterns: str) -> list[str]:
+    """Return the repository's files that match these glob patterns."""
+    paths = {path for pattern in patterns for path in ROOT.glob(pattern)}
+    return sorted(str(path.relative_to(ROOT)) for path in paths)
 
 
 def environment_with(*requirements: str) -> Environment:
@@ -115,6 +122,11 @@ def environment_with(*requirements: str) -> Environment:
 def dependency_closure(requirements: Iterable[str]) -> frozenset[str]:
     """Return the names of all distributions that pip would install for these requirements."""
     pending = [Requirement(requirement) for requirement in requirements]
+    for requirement in pending:
+        version = _installed(requirement.name).version
+        if not requirement.specifier.contains(version, prereleases=True):
+            raise LookupError(f"{requirement} excludes version {version}, which the tests use")
+
     visited: set[tuple[str, str]] = set()
     while pending:
         requirement = pending.pop()
@@ -127,6 +139,18 @@ def dependency_closure(requirements: Iterable[str]) -> frozenset[str]:
 
 
 @cache
+def _installed(name: str) -> metadata.Distribution:
+    """Return a distribution of the development environment."""
+    try:
+        return metadata.distribution(name)
+    except metadata.PackageNotFoundError:
+        raise LookupError(
+            f"{name} isn't in the development environment; add it to the `test` group in "
+            "pyproject.toml and to constraints.txt"
+        ) from None
+
+
+@cache
 def _dependencies(name: str, extra: str) -> list[Requirement]:
     """Return the requirements of a distribution's extra, or its own if `extra` is empty."""
     if name == "microos":
@@ -136,13 +160,7 @@ def _dependencies(name: str, extra: str) -> list[Requirement]:
             raise LookupError(f"microos has no extra {extra!r}")
         declared = extras[extra]
     else:
-        try:
-            declared = metadata.requires(name) or []
-        except metadata.PackageNotFoundError:
-            raise LookupError(
-                f"{name} isn't in the development environment; add it to the `test` group in "
-                "pyproject.toml and to constraints.txt"
-            ) from None
+        declared = _installed(name).requires or []
     requirements = [Requirement(text) for text in declared]
     return [
         requirement
@@ -156,13 +174,14 @@ def _build(names: frozenset[str]) -> Environment:
     """Create an environment with these distributions, which lasts until this process exits."""
     environment = Environment(Path(tempfile.mkdtemp(prefix="microos-venv-")))
     atexit.register(shutil.rmtree, environment.path, ignore_errors=True)
+    environment.path.chmod(0o755)  # The deployment tests run it as another user.
     venv.create(environment.path, symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(environment.path)}))
 
     links: dict[str, Path] = {}
     for name in names:
         links |= _contents(name)
-        for script in metadata.distribution(name).entry_points.select(group="console_scripts"):
+        for script in _installed(name).entry_points.select(group="console_scripts"):
             code = SCRIPT.format(
                 python=environment.python, module=script.module, function=script.attr
             )
@@ -177,7 +196,7 @@ def _build(names: frozenset[str]) -> Environment:
 @cache
 def _contents(name: str) -> dict[str, Path]:
     """Return a distribution's packages and other files, by their path within site-packages."""
-    distribution = metadata.distribution(name)
+    distribution = _installed(name)
     packages = Path(str(distribution.locate_file("")))
     contents: dict[str, Path] = {}
     for file in distribution.files or []:

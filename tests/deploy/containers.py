@@ -1,8 +1,8 @@
 """Runs a process on a `Host` with the restrictions of a container or a hardened systemd unit.
 
 The process is PID 1 of its own namespace, and has an unprivileged user, no capabilities and only
-the given environment. Its root directory is read-only, and contains the system's programs, the
-development environment in place of an image, and its volumes.
+the given environment. Its root directory is read-only, and contains the system's programs, what
+the deployment guide installs in place of an image, and its volumes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 
 from microos.errors import UnavailableError
 from tests.deploy.files import ROOT
-from tests.network.deployment import PROGRAMS, TIMEOUT
+from tests.environments import Environment, clean_environment
+from tests.network.deployment import TIMEOUT
 from tests.network.hosts import Host
 from tests.servers.programs import SERVERS
 
@@ -35,6 +36,11 @@ response = connection.getresponse()
 print(response.read().decode())
 sys.exit(response.status != 200)
 """
+
+
+def installation() -> Environment:
+    """Return the environment that the deployment guide installs. It links into `sys.prefix`."""
+    return clean_environment("docs/deployment.md")
 
 
 @dataclass
@@ -72,7 +78,8 @@ class Container:
         self.host = host
         self.spec = spec
         self._pid = f"$(cat {host.disk}/pid)"
-        image = {path: path for path in IMAGE if os.path.exists(path)}
+        paths = [*IMAGE, str(installation().path)]
+        image = {path: path for path in paths if os.path.exists(path)}
         mounts = [(*each, "ro") for each in {**image, **spec.files}.items()]
         mounts += [(*each, "rw") for each in spec.volumes.items()]
         script = f"""
@@ -122,7 +129,7 @@ class Container:
         uid, gid = self.spec.user.split(":")
         assert int(uid) != 0
         user = [f"--reuid={uid}", f"--regid={gid}", "--clear-groups"]
-        environment = {"PATH": f"{PROGRAMS}:/usr/bin:/bin", **self.spec.environment}
+        environment = {"PATH": f"{installation().bin}:/usr/bin:/bin", **self.spec.environment}
         return shlex.join(
             [
                 *("setpriv", *user, "--no-new-privs", "--bounding-set=-all"),

@@ -26,9 +26,9 @@ from microos._security.keyring import format_key
 from microos.errors import UnavailableError
 from tests.chaos.isolation import reason_to_skip
 from tests.deploy import files
-from tests.deploy.containers import APP, Container, Spec, request, volume
+from tests.deploy.containers import APP, Container, Spec, installation, request, volume
 from tests.deploy.files import DEPLOY, PAGE
-from tests.network.deployment import PROGRAMS, TIMEOUT, App
+from tests.network.deployment import TIMEOUT, App
 from tests.network.hosts import DNS, KERNEL_TRIAL, Host, Lan, open_lan
 from tests.proc import processes
 from tests.servers.programs import program
@@ -199,7 +199,7 @@ def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:
             shlex.split(command),
             environment | {"MICROOS_NODE": state},  # The commands need it.
             volumes={state: volume(host, Spec.user, unit["StateDirectoryMode"])},
-            files={"/opt/microos/bin": str(PROGRAMS)},
+            files={"/opt/microos/bin": str(installation().bin)},
             probes=[request(f"{host.ip}:7980", "/health/ready")],
         )
         nodes.append(Container(host, spec))

@@ -4,31 +4,34 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from threading import Thread
 
 import pytest
 
 from microos.testing._daemons import FAST_BOOTSTRAP
+from tests.environments import ROOT, Environment, clean_environment
 from tests.proc.processes import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+CHAT = "examples/chat.py"
+
+
+def variables_of(environment: Environment) -> dict[str, str]:
+    """Return the variables that activate an environment, without this process's settings."""
+    plain = {key: value for key, value in os.environ.items() if not key.startswith("MICROOS_")}
+    return plain | environment.variables
 
 
 @contextmanager
-def running_example(
-    name: str, *options: str, **environment: str
-) -> Iterator[subprocess.Popen[str]]:
+def running_example(script: str, *options: str) -> Iterator[subprocess.Popen[str]]:
     """Run an example while the block runs, and kill it at the end of the block."""
-    plain = {key: value for key, value in os.environ.items() if not key.startswith("MICROOS_")}
+    environment = clean_environment(script)
     with subprocess.Popen(
-        [sys.executable, EXAMPLES / name, *options],
-        env={**plain, **environment},
+        [environment.python, ROOT / script, *options],
+        env=variables_of(environment),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -41,24 +44,44 @@ def running_example(
 
 
 PRINTED = {
-    "auth": ["without a token: ", "with a token: ann took a book"],
-    "config": ["initially: Limits(per_minute=600", "per_minute=900", "version 3", "900 was right"],
-    "db": ["o-1 Order(customer='ann', total_cents=500)", "conflicting update: "],
-    "discovery": ["created 1.2 at 127.0.0.1:", "('left',)", "members: 2", "removed"],
-    "event": ["o-1: attempt 1", "o-1: attempt 2", "sent: 995", "in the log: mail.sent 995"],
-    "kv": [
+    "examples/auth.py": ["without a token: ", "with a token: ann took a book"],
+    "examples/config.py": [
+        "initially: Limits(per_minute=600",
+        "per_minute=900",
+        "version 3",
+        "900 was right",
+    ],
+    "examples/db.py": ["o-1 Order(customer='ann', total_cents=500)", "conflicting update: "],
+    "examples/discovery.py": ["created 1.2 at 127.0.0.1:", "('left',)", "members: 2", "removed"],
+    "examples/event.py": [
+        "o-1: attempt 1",
+        "o-1: attempt 2",
+        "sent: 995",
+        "in the log: mail.sent 995",
+    ],
+    "examples/kv.py": [
         "['book', 'cup', 'lamp', 'pen']",
         "a write based on a stale version fails",
         "('bob', ['pen'])",
     ],
-    "metrics": ["failed: ", "orders: 3.0", "calls: 3 succeeded, 1 failed"],
-    "monitor": ["stock is critical", "the database is unreachable", "stock is passing"],
-    "router": ["25% for 2.0: {", "100% for 2.0: {'2.0': 200}"],
-    "rpc_calls": ["postponed o-1", "charging o-2", "rejected o-3", "o-2: 19.95"],
-    "streams": ["fourth sale", "loaded 750 cents", "20/20", "report is ready"],
-    "sync": ["a writes with token", "b writes with token", "b does not wait: ", "a leads: True"],
-    "trace": ["span checkout", "handler orders.place", "handler stock.take", "store incr stock"],
-    "log": [
+    "examples/metrics.py": ["failed: ", "orders: 3.0", "calls: 3 succeeded, 1 failed"],
+    "examples/monitor.py": ["stock is critical", "the database is unreachable", "stock is passing"],
+    "examples/router.py": ["25% for 2.0: {", "100% for 2.0: {'2.0': 200}"],
+    "examples/rpc_calls.py": ["postponed o-1", "charging o-2", "rejected o-3", "o-2: 19.95"],
+    "examples/streams.py": ["fourth sale", "loaded 750 cents", "20/20", "report is ready"],
+    "examples/sync.py": [
+        "a writes with token",
+        "b writes with token",
+        "b does not wait: ",
+        "a leads: True",
+    ],
+    "examples/trace.py": [
+        "span checkout",
+        "handler orders.place",
+        "handler stock.take",
+        "store incr stock",
+    ],
+    "examples/log.py": [
         "info checkout started {'order': 'o-1'}",
         "info item taken",
         "warning card has expired",
@@ -67,31 +90,34 @@ PRINTED = {
 """Excerpts of each example's output. The last example changes the process's logging setup."""
 
 PROCESSES = 3
-"""How many example processes run concurrently. They spend most of their time waiting."""
+"""How many processes share the examples of one environment. They mostly wait."""
 
 RUN_ALL = """
 import runpy, sys
-folder, *names = sys.argv[1:]
-sys.path.insert(0, folder)
-for name in names:
-    print(f"## {name}", flush=True)
-    runpy.run_path(f"{folder}/{name}.py", run_name="__main__")
+root, *scripts = sys.argv[1:]
+sys.path.insert(0, f"{root}/examples")
+for script in scripts:
+    print(f"## {script}", flush=True)
+    runpy.run_path(f"{root}/{script}", run_name="__main__")
 """
 
 
 def test_each_example_prints_the_expected_lines_and_exits() -> None:
     """Run several examples per process, because most take less time than importing microos."""
-    plain = {key: value for key, value in os.environ.items() if not key.startswith("MICROOS_")}
+    groups: dict[Environment, list[str]] = {}
+    for script in PRINTED:
+        groups.setdefault(clean_environment(script), []).append(script)
     running = [
         subprocess.Popen(
-            [sys.executable, "-c", RUN_ALL, str(EXAMPLES), *[*PRINTED][number::PROCESSES]],
-            env={**plain, **FAST_BOOTSTRAP},
+            [environment.python, "-c", RUN_ALL, ROOT, *scripts[number::PROCESSES]],
+            env={**variables_of(environment), **FAST_BOOTSTRAP},
             stdout=subprocess.PIPE,
             # Log lines come from another thread, and could land in the middle of a printed line.
             stderr=subprocess.PIPE,
             text=True,
         )
-        for number in range(PROCESSES)
+        for environment, scripts in groups.items()
+        for number in range(min(PROCESSES, len(scripts)))
     ]
     try:
         outputs = [process.communicate(timeout=3 * TIMEOUT) for process in running]
@@ -99,7 +125,7 @@ def test_each_example_prints_the_expected_lines_and_exits() -> None:
         for process in running:
             process.kill()
 
-    assert [process.returncode for process in running] == [0] * PROCESSES, outputs
+    assert [process.returncode for process in running] == [0] * len(running), outputs
     parts = [part.partition("\n") for stdout, _ in outputs for part in stdout.split("## ")[1:]]
     assert {name for name, _, _ in parts} == {*PRINTED}
     for name, _, printed in parts:
@@ -107,11 +133,11 @@ def test_each_example_prints_the_expected_lines_and_exits() -> None:
 
 
 def test_three_processes_chat() -> None:
-    with running_example("chat.py", "ann") as ann:
+    with running_example(CHAT, "ann") as ann:
         address = address_of(ann)
         with (
-            running_example("chat.py", "bob", "--join", address) as bob,
-            running_example("chat.py", "eve", "--join", address) as eve,
+            running_example(CHAT, "bob", "--join", address) as bob,
+            running_example(CHAT, "eve", "--join", address) as eve,
         ):
             address_of(bob), address_of(eve)
             received: list[str] = []

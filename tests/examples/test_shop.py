@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -17,13 +16,14 @@ import pytest
 import requests
 
 from microos.errors import RemoteError
+from tests.environments import clean_environment
 from tests.examples.project import copy_shop
 from tests.proc.processes import TIMEOUT, Processes, eventually, free_port
 from tests.servers.caches import connect
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-MICROOS = Path(sys.executable).with_name("microos")
+README = "examples/shop/README.md"
 
 
 class Project:
@@ -34,6 +34,7 @@ class Project:
         copy_shop(path, port)
         self.path, self.url = path, f"http://127.0.0.1:{port}"
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
+        self.environment |= clean_environment(README).variables
 
     @property
     def log(self) -> str:
@@ -89,6 +90,7 @@ def shop_on_engines(
         connection.execute(f"CREATE DATABASE {name}")
     database = f"{postgresql.rpartition('/')[0]}/{name}"
     shop.environment |= {
+        **clean_environment(README, "External engines").variables,
         "MICROOS_KV__BACKEND": redis_url,
         "MICROOS_EVENT__BACKEND": kafka,
         "SHOP_DATABASE": database,
@@ -106,11 +108,11 @@ def shop_on_engines(
 
 
 def test_the_shops_own_tests_pass(shop: Project) -> None:
-    run_own_tests(shop)
+    shop.run("pytest")
 
 
 def test_the_shops_own_tests_pass_on_external_engines(shop_on_engines: Project) -> None:
-    run_own_tests(shop_on_engines)
+    shop_on_engines.run("pytest")
 
 
 def test_microos_dev_runs_the_shop_and_keeps_its_data_across_ctrl_c(shop: Project) -> None:
@@ -121,20 +123,15 @@ def test_microos_dev_runs_the_shop_on_external_engines(shop_on_engines: Project)
     order_and_restart(shop_on_engines)
 
 
-def run_own_tests(shop: Project) -> None:
-    plugins = ("-p", "microos", "-p", "asyncio")
-    shop.run(sys.executable, "-m", "pytest", *plugins, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
-
-
 def order_and_restart(shop: Project) -> None:
     user = {"email": "ann@example.com", "password": "correct horse battery"}
 
     def post(path: str, body: dict[str, Any], **headers: str) -> requests.Response:
         return requests.post(shop.url + path, json=body, headers=headers, timeout=TIMEOUT)
 
-    with shop.start(MICROOS, "dev") as dev:
+    with shop.start("microos", "dev") as dev:
         shop.wait_for("ready in")
-        shop.run(MICROOS, "call", "stock.fill", '"book"', "5", "1200", "--timeout", "30")
+        shop.run("microos", "call", "stock.fill", '"book"', "5", "1200", "--timeout", "30")
         assert post("/signup", user).status_code == 201, shop.log
         bearer = {"Authorization": f"Bearer {post('/login', user).json()['access_token']}"}
 
@@ -147,15 +144,15 @@ def order_and_restart(shop: Project) -> None:
         assert dev.wait(TIMEOUT) == 0, shop.log
 
     # The token is only still valid if the generated secret is the same.
-    with shop.start(MICROOS, "dev") as dev:
+    with shop.start("microos", "dev") as dev:
         shop.wait_for("ready in", 2)
         assert requests.get(f"{shop.url}/orders", headers=bearer, timeout=TIMEOUT).json() == [order]
         assert "3 left" in post("/orders", {"item": "book", "count": 4}, **bearer).text
-        shop.run(MICROOS, "config", "set", "mail.review_delay", "0.1", "--timeout", "30")
+        shop.run("microos", "config", "set", "mail.review_delay", "0.1", "--timeout", "30")
 
         def is_reviewed() -> bool:
             """Order again each time, because the mail service may not have the new delay yet."""
-            shop.run(MICROOS, "call", "stock.fill", '"pen"', "1", "100", "--timeout", "30")
+            shop.run("microos", "call", "stock.fill", '"pen"', "1", "100", "--timeout", "30")
             post("/orders", {"item": "pen"}, **bearer).raise_for_status()
             return "How do you like your pen?" in shop.log
 
@@ -179,7 +176,7 @@ def test_an_uninvolved_node_shows_why_an_order_failed(shop: Project, tmp_path: P
         options = ("--join", nodes.seeds[0], "--cluster", nodes.cluster)
         processes = {
             name: stack.enter_context(
-                shop.start(MICROOS, "run", f"shop.{name}:service", "--name", name, *options)
+                shop.start("microos", "run", f"shop.{name}:service", "--name", name, *options)
             )
             for name in ("orders", "stock")
         }

@@ -7,18 +7,19 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.environments import ROOT, clean_environment
 from tests.proc.processes import TIMEOUT, free_port
 from tests.servers.programs import npm_package
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-ROOT = Path(__file__).parents[2]
+HTTP_API = "docs/http.md"
+OTHER_LANGUAGES = "docs/guides/other-languages.md"
 
 
 def json_of(text: str) -> list[Any]:
@@ -31,9 +32,10 @@ def json_of(text: str) -> list[Any]:
     return found
 
 
-def read_guide(name: str) -> str:
+def read_guide(page: str) -> str:
     """Return a page of the documentation, with free ports in place of the default ones."""
-    guide, own = (ROOT / "docs" / name).read_text(encoding="utf-8"), f"127.0.0.1:{free_port()}"
+    guide = (ROOT / page).read_text(encoding="utf-8")
+    own = f"127.0.0.1:{free_port()}"
     guide = guide.replace("127.0.0.1:7946", own).replace("7980", str(free_port()))
     return guide.replace("microos-node ", f"microos-node --bind {own} --data-dir data ")
 
@@ -42,7 +44,7 @@ def blocks(guide: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", guide, re.DOTALL)
 
 
-def run_commands(guide: str, folder: Path, ready: str) -> str:
+def run_commands(page: str, guide: str, folder: Path, ready: str) -> str:
     """Start a guide's nodes, wait until `ready` succeeds, and return the output of the rest."""
     (application,) = blocks(guide, "python")
     (folder / "shop.py").write_text(application)
@@ -53,7 +55,7 @@ def run_commands(guide: str, folder: Path, ready: str) -> str:
         cwd=folder,
         env={
             **os.environ,
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            **clean_environment(page).variables,
             "MICROOS_NODE": str(folder / "data"),
         },
         start_new_session=True,
@@ -69,9 +71,11 @@ def run_commands(guide: str, folder: Path, ready: str) -> str:
 
 def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
     # This response never ends.
-    guide = re.sub("(?m)^(.* curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", read_guide("http.md"))
+    guide = re.sub("(?m)^(.* curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", read_guide(HTTP_API))
 
-    responses = json_of(run_commands(guide, tmp_path, """microos call shop.price '"book"'"""))
+    responses = json_of(
+        run_commands(HTTP_API, guide, tmp_path, """microos call shop.price '"book"'""")
+    )
 
     assert responses[0]["data"]["result"] == 1990
     assert [each["data"]["version"] for each in responses[2:4]] == [1, 2]
@@ -83,7 +87,7 @@ def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
 
 @pytest.mark.srv
 def test_a_generated_typescript_client_is_typed_and_calls_a_service(tmp_path: Path) -> None:
-    guide = read_guide("guides/other-languages.md")
+    guide = read_guide(OTHER_LANGUAGES)
     (packages,) = re.findall("npm install (.*)", guide)
     for package in packages.split():
         name, _, version = package.rpartition("@")
@@ -93,7 +97,7 @@ def test_a_generated_typescript_client_is_typed_and_calls_a_service(tmp_path: Pa
     (client,), (expected,) = blocks(guide, "typescript"), blocks(guide, "text")
     (tmp_path / "client.mts").write_text(client)
 
-    output = run_commands(guide, tmp_path, "microos schema shop.order")
+    output = run_commands(OTHER_LANGUAGES, guide, tmp_path, "microos schema shop.order")
 
     assert output.endswith(expected)
     mistakes = [

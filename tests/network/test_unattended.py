@@ -23,7 +23,8 @@ import pytest
 from microos._security.keyring import format_key
 from tests.chaos.isolation import reason_to_skip
 from tests.deploy.files import snippet
-from tests.network.deployment import PROGRAMS, eventually
+from tests.environments import clean_environment
+from tests.network.deployment import eventually
 from tests.network.hosts import KERNEL_TRIAL, Host, Lan, open_lan
 from tests.proc.test_guides import blocks
 from tests.servers.programs import program
@@ -101,7 +102,7 @@ class Machine:
         self._server = self.host.spawn(
             self.host.name,
             *("sh", "-ec", f"cd {self.host.disk}\necho $$ > server\n{script}"),
-            environment={"PATH": f"{PROGRAMS}:{os.environ['PATH']}"},
+            environment=clean_environment("README.md").variables,
         )
 
     def stop(self) -> None:

@@ -7,7 +7,8 @@ A block that calls `asyncio.run` is a standalone script. Other Python blocks run
 that the page has declared so far, and the page's shell commands connect to it. A `text` block is
 the expected output of the preceding block, with `...` as a wildcard.
 
-All pages share this process, because starting one per page would take longer than the code itself.
+Pages that install the same packages share this process, because starting one per page would take
+longer than the code itself.
 """
 
 from __future__ import annotations
@@ -29,10 +30,7 @@ from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
 
-from click.testing import CliRunner
-
 import microos.aio
-from microos._cli.commands import cli
 from microos.errors import UnavailableError
 from microos.settings._presets import PRESETS
 from tests.proc.processes import TIMEOUT, eventually, free_port
@@ -145,6 +143,10 @@ class Page:
 
     def _invoke(self, variable: str | None, arguments: str) -> BaseException | None:
         """Run a `microos` command in this process, and return its error, if any."""
+        # Only the pages that have such commands install the `cli` extra.
+        from click.testing import CliRunner
+
+        from microos._cli.commands import cli
 
         async def invoke() -> BaseException | None:
             # Keep the event loop running for the node's handlers.

@@ -7,18 +7,18 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.environments import ROOT, clean_environment
 from tests.proc.processes import eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system, pytest.mark.alone]
 
-DEMO = Path(__file__).parents[2] / "examples" / "cluster.py"
+DEMO = "examples/cluster.py"
 
 DEMO_TIMEOUT = 240.0
 """A timeout in seconds, generous enough for a slow machine."""
@@ -48,9 +48,10 @@ STEPS = (
 
 
 def start_demo(folder: Path, *options: str) -> subprocess.Popen[str]:
+    environment = clean_environment(DEMO)
     return subprocess.Popen(
-        [sys.executable, DEMO, *options],
-        env={**os.environ, "TMPDIR": str(folder)},
+        [environment.python, ROOT / DEMO, *options],
+        env={**os.environ, **environment.variables, "TMPDIR": str(folder)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,

@@ -18,7 +18,13 @@ import pytest
 
 import microos
 from microos import blocking
-from tests.environments import clean_environment, environment_with
+from tests.environments import (
+    Environment,
+    clean_environment,
+    environment_with,
+    matching,
+    requirements_by_section,
+)
 from tests.proc.processes import TIMEOUT, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -171,31 +177,32 @@ def clients(node: blocking.Node) -> dict[str, str]:
 
 
 SERVERS = [
-    ("fastapi.md", "uvicorn", "--loop asyncio", ({"item": "a"},)),
-    ("fastapi.md", "uvicorn", "--loop uvloop", ({"item": "b"},)),
-    ("flask.md", "gunicorn", "", ("c", 1)),
-    ("flask.md", "gunicorn", "--preload --worker-class gthread --threads 4", ("d", 1)),
-    ("django.md", "gunicorn", "", ("e", 1)),
-    ("django.md", "uvicorn", "", ("f", 1)),
+    ("docs/guides/fastapi.md", "uvicorn", "--loop asyncio", ({"item": "a"},)),
+    ("docs/guides/fastapi.md", "uvicorn", "--loop uvloop", ({"item": "b"},)),
+    ("docs/guides/flask.md", "gunicorn", "", ("c", 1)),
+    ("docs/guides/flask.md", "gunicorn", "--preload --worker-class gthread --threads 4", ("d", 1)),
+    ("docs/guides/django.md", "gunicorn", "", ("e", 1)),
+    ("docs/guides/django.md", "uvicorn", "", ("f", 1)),
     ("", "python shop.py", "", ("g", 1)),
 ]
 
 
 @pytest.mark.parametrize(
-    ("guide", "program", "options", "arguments"),
+    ("page", "program", "options", "arguments"),
     SERVERS,
     ids=lambda value: value if isinstance(value, str) else None,
 )
 def test_a_web_server_joins_calls_is_called_and_leaves(
-    guide: str,
+    page: str,
     program: str,
     options: str,
     arguments: tuple[Any, ...],
     folder: Folder,
     observer: blocking.Node,
 ) -> None:
-    if guide:
-        folder.install(f"docs/guides/{guide}")
+    if page:
+        guide = Path(page).name
+        folder.install(page)
         if "uvloop" in options:  # The guide doesn't need it, but many deployments have it.
             folder.environment |= environment_with("microos[fastapi,http]", "uvloop").variables
         folder.write({n: c for n, c in blocks(guide, "python").items() if n.endswith(".py")})
@@ -255,7 +262,7 @@ def test_the_fastapi_guides_test_leaves_the_servers_data_alone(
     folder.write(blocks("fastapi.md", "python") | blocks(page, "python"))
     folder.environment["MICROOS_DATA_DIR"] = str(tmp_path / "data")
 
-    assert "1 passed" in folder.run("PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 pytest --basetemp tmp")
+    assert "1 passed" in folder.run("pytest --basetemp tmp")
     assert not (tmp_path / "data").exists()
 
 
@@ -408,24 +415,48 @@ def operation_page() -> str:
     return "\n".join([SHOP, "```sh", *chosen, "```", ""])
 
 
-def test_documented_code_prints_the_documented_output(tmp_path: Path) -> None:
-    (tmp_path / "operations.md").write_text(operation_page())
-    guides = [DOCS / "README.md", *sorted((DOCS / "packages").glob("*.md"))]
-    guides += [DOCS / "coming-from" / f"{name}.md" for name in ("redis", "grpc", "consul")]
-    pages = ["operations.md", *(str(page) for page in guides)]
-    paths = f"{ROOT}:{ROOT / 'examples' / 'shop'}"
+TOP_TO_BOTTOM = [
+    "docs/README.md",
+    "docs/packages/*.md",
+    "docs/coming-from/consul.md",
+    "docs/coming-from/grpc.md",
+    "docs/coming-from/redis.md",
+]
+"""The pages that `pages.py` runs."""
 
+
+def test_documented_code_prints_the_documented_output(tmp_path: Path) -> None:
+    pages: dict[Environment, list[Path]] = {}
+    for page in matching(*TOP_TO_BOTTOM):
+        environment = clean_environment(page, *requirements_by_section(page))
+        pages.setdefault(environment, []).append(ROOT / page)
+
+    for environment, paths in pages.items():
+        run_pages(environment, paths, tmp_path)
+
+
+def test_the_commands_of_the_everyday_tasks_work(tmp_path: Path) -> None:
+    page = tmp_path / "operations.md"
+    page.write_text(operation_page())
+
+    run_pages(clean_environment("examples/shop/README.md"), [page], tmp_path)
+
+
+def run_pages(environment: Environment, pages: list[Path], folder: Path) -> None:
+    paths = f"{ROOT}:{ROOT / 'examples' / 'shop'}"
     result = subprocess.run(
-        [sys.executable, "-m", "tests.proc.pages", *pages],
-        cwd=tmp_path,
-        env={**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}", "PYTHONPATH": paths},
+        [environment.python, "-m", "tests.proc.pages", *pages],
+        cwd=folder,
+        env={**os.environ, **environment.variables, "PYTHONPATH": paths},
         capture_output=True,
         text=True,
         timeout=10 * TIMEOUT,
         check=False,
     )
 
-    assert result.stdout.splitlines() == pages, (tmp_path / "log").read_text()
+    # The runner prints the name of each page as it starts on it.
+    assert result.returncode == 0, result.stdout + result.stderr + (folder / "log").read_text()
+    assert result.stdout.splitlines() == [str(page) for page in pages]
 
 
 PATCHES = {

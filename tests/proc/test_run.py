@@ -6,7 +6,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -15,12 +14,13 @@ from typing import Any
 import httpx
 import pytest
 
+from tests.environments import clean_environment
 from tests.proc.processes import TIMEOUT, eventually, free_port
 from tests.proc.test_guides import blocks
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-MICROOS = str(Path(sys.executable).with_name("microos"))
+GUIDE = "docs/guides/running.md"
 
 SERVICE = """\
 import os, pathlib, time
@@ -55,6 +55,7 @@ class Project:
         self.started: list[subprocess.Popen[bytes]] = []
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
         self.environment = {**inherited, "MICROOS_CLUSTER": f"run-{os.urandom(4).hex()}"}
+        self.environment |= clean_environment(GUIDE).variables
 
     def write_service(self, library: str = "asyncio") -> None:
         a, w = ("", "") if library == "time" else ("async ", "await ")
@@ -63,7 +64,7 @@ class Project:
     def start(self, line: str, directory: str = "") -> subprocess.Popen[bytes]:
         with (self.path / "log").open("ab") as log:
             process = subprocess.Popen(
-                [MICROOS, *line.split()],
+                ["microos", *line.split()],
                 cwd=self.path / directory,
                 env=self.environment,
                 stdout=log,
@@ -181,6 +182,7 @@ def test_dev_reloads_and_keeps_its_data(project: Project) -> None:
     for name, text in (blocks("running.md", "python") | blocks("running.md", "toml")).items():
         (project.path / name).write_text(text.replace("8000", str(port)))
     (project.path / "docs").mkdir()
+    project.environment |= clean_environment(GUIDE, "`microos dev`").variables
     project.environment["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "1m"
     code, url = stock.read_text(), f"http://127.0.0.1:{port}/stock/book"
 

@@ -7,17 +7,17 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from tests.environments import ROOT, clean_environment
 from tests.proc.processes import TIMEOUT, eventually, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-ROOT = Path(__file__).parents[2]
+GUIDE = "docs/guides/shell.md"
 PORTS = ("7946", "7947")
 
 
@@ -29,10 +29,9 @@ class Shell:
         self._stack = stack
         self._ports = {port: str(free_port()) for port in PORTS}
         (folder / "examples").symlink_to(ROOT / "examples")
-        programs = Path(sys.executable).parent
         self._environment = {
             **os.environ,
-            "PATH": f"{programs}:{os.environ['PATH']}",
+            **clean_environment(GUIDE).variables,
             "MICROOS_NODE": f"127.0.0.1:{self._ports[PORTS[0]]}",
             "MICROOS_RAFT__QUIET": "0.5",
         }
@@ -84,7 +83,7 @@ class Shell:
 
 
 def test_the_commands_of_the_shell_guide_work(tmp_path: Path) -> None:
-    text = (ROOT / "docs/guides/shell.md").read_text(encoding="utf-8")
+    text = (ROOT / GUIDE).read_text(encoding="utf-8")
     [block] = [b for b in re.findall(r"```sh\n(.*?)```", text, re.DOTALL) if "microos-node" in b]
     lines = [line for line in block.splitlines() if not line.startswith("#")]
     outputs: dict[str, str] = {}

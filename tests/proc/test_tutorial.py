@@ -7,7 +7,6 @@ import re
 import select
 import signal
 import subprocess
-import sys
 import time
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
 from itertools import pairwise
@@ -16,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from microos.testing._daemons import FAST_BOOTSTRAP
+from tests.environments import clean_environment
 from tests.examples.project import copy_shop
 from tests.proc.pages import BLOCK
 from tests.proc.processes import TIMEOUT, free_port
@@ -97,13 +97,11 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
     copy_shop(checkout / "examples" / "shop", ports["8000"])
     environment = {
         **os.environ,
+        **clean_environment("docs/tutorial.md").variables,
         **FAST_BOOTSTRAP,
         "MICROOS_RAFT__DEAD_AFTER": "30",  # New nodes become voters after a third of this.
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "MICROOS_RPC__TIMEOUT": str(COMMAND_TIMEOUT),  # Retrying a slow `fill` would add more.
         "MICROOS_TIMEOUT": str(TIMEOUT),
-        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # Importing plugins takes longer than the tests.
-        "PYTEST_PLUGINS": "microos.testing._pytest_plugin,pytest_asyncio.plugin",
     }
     shell = Shell(checkout, environment)
     try:
