@@ -10,6 +10,7 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
+from tests.environments import environment_with
 from tests.proc.processes import TIMEOUT, eventually, free_port
 from tests.proc.test_run import Project, project  # noqa: F401
 
@@ -85,8 +86,8 @@ def test_django_is_served_and_ready_without_a_request(project: Project) -> None:
     )
     (project.path / "css").mkdir()
     (project.path / "css/site.css").write_text("p {}")
-    # No extra installs it, and it tolerates headers that uvicorn's other parser rejects.
-    (project.path / "httptools.py").write_text("raise ImportError")
+    # This leaves out httptools, which tolerates headers that uvicorn's other parser rejects.
+    project.environment |= environment_with("microos[cli,cron,dev,django,http]").variables
 
     def expression() -> str:
         assert project.run("task schedules --json") == 0

@@ -14,13 +14,11 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.environments import clean_environment
+from tests.environments import clean_environment, environment_with
 from tests.proc.processes import TIMEOUT, eventually, free_port
 from tests.proc.test_guides import blocks
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
-
-GUIDE = "docs/guides/running.md"
 
 SERVICE = """\
 import os, pathlib, time
@@ -55,7 +53,7 @@ class Project:
         self.started: list[subprocess.Popen[bytes]] = []
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
         self.environment = {**inherited, "MICROOS_CLUSTER": f"run-{os.urandom(4).hex()}"}
-        self.environment |= clean_environment(GUIDE).variables
+        self.environment |= environment_with("microos[cli]").variables
 
     def write_service(self, library: str = "asyncio") -> None:
         a, w = ("", "") if library == "time" else ("async ", "await ")
@@ -182,7 +180,7 @@ def test_dev_reloads_and_keeps_its_data(project: Project) -> None:
     for name, text in (blocks("running.md", "python") | blocks("running.md", "toml")).items():
         (project.path / name).write_text(text.replace("8000", str(port)))
     (project.path / "docs").mkdir()
-    project.environment |= clean_environment(GUIDE, "`microos dev`").variables
+    project.environment |= clean_environment("docs/guides/running.md", "`microos dev`").variables
     project.environment["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "1m"
     code, url = stock.read_text(), f"http://127.0.0.1:{port}/stock/book"
 
