@@ -45,6 +45,7 @@ from microos._startup.open import opener
 from microos._storage.disk import Disk
 from microos._storage.files import write_small
 from microos._storage.memory import MemoryDisk
+from microos._telemetry import sentry
 from microos._telemetry.log_record import describe_error, safe_excerpt
 from microos.log._forwarding import forward_logs, pack_exception
 from microos.service._service import Service, unannounced_service
@@ -54,6 +55,7 @@ from microos.task._child_messages import (
     ChildApplication,
     ChildFailed,
     ChildFinished,
+    ChildFlushing,
     ChildLog,
     ChildProgress,
     ChildReady,
@@ -63,6 +65,7 @@ from microos.task._child_messages import (
     frame,
 )
 from microos.task._importability import MAIN_MODULES, resolve
+from microos.trace._instrumentation import instrument
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -181,6 +184,7 @@ class _TaskProcess:
             lazy_substitutes[service.name] = self._node_for_lazy
         with self._cleanup:
             self._cleanup.callback(_close_lazy_nodes)
+            instrument(self._setup.settings.trace)  # Imports may connect to a database.
             services = _import_services(application)
             middleware = pickle.loads(application.middleware)
             forward_logs(lambda data: self._parent.send(ChildLog(data)), self._setup.log_levels)
@@ -257,8 +261,14 @@ class _TaskProcess:
                 end = await attempt.run()
                 exception = b"" if end.exception is None else pack_exception(end.exception)
                 _flush_output()
+                if end.is_reported:
+                    # The next attempt may get this process killed, along with Sentry's queue.
+                    parent.send(ChildFlushing())
+                    await trio.to_thread.run_sync(sentry.flush)
                 memory = platform.resident_memory()
-                parent.send(ChildFinished(end.outcome, exception, end.retry_delay, memory))
+                parent.send(
+                    ChildFinished(end.outcome, exception, end.retry_delay, end.is_reported, memory)
+                )
 
 
 def _close_lazy_nodes() -> None:

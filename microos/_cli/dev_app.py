@@ -22,6 +22,7 @@ from microos._cli.supervisor import WorkerLink
 from microos._execution.current_node import lazy_nodes, nodes
 from microos.errors import SettingsError
 from microos.settings import Settings
+from microos.trace._instrumentation import instrument
 
 
 def serve_app(target: str, listener: socket.socket, settings: Settings, link: WorkerLink) -> int:
@@ -43,6 +44,7 @@ def serve_app(target: str, listener: socket.socket, settings: Settings, link: Wo
 
 
 def _load(target: str, settings: Settings) -> Any:
+    instrument(settings.trace)  # The application may connect to a database on import.
     app = import_target(target, "an ASGI or WSGI application", _is_app)
     if not _is_asgi(app) and not find_spec("werkzeug"):
         raise SettingsError([missing_extra("serving a WSGI application", "dev")])

@@ -185,7 +185,10 @@ class ServiceProcess:
         from microos._execution.portal.front_ends import same_loop_adapter
         from microos._startup.open import opener
         from microos.service._service import Service
+        from microos.trace._instrumentation import instrument
 
+        if self.targets:
+            instrument(self.settings.trace)  # The modules may connect to a database on import.
         services = [
             import_target(target, "a microos.Service", lambda found: isinstance(found, Service))
             for target in self.targets

@@ -73,6 +73,7 @@ from microos._startup.supervision import keep_the_site_up
 from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
 from microos._storage.system import SystemDisk, borrow_directory
+from microos._telemetry import sentry
 from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter, log_event
 from microos._telemetry.metric_registry import MetricFamily, process_registry
@@ -96,6 +97,7 @@ from microos.settings._settings import (
     with_join_token,
     with_lan_preset,
 )
+from microos.trace._instrumentation import instrument
 from microos.trace._traces import TraceExporter
 
 if TYPE_CHECKING:
@@ -242,6 +244,9 @@ def opener(
                 ]
             )
     check_system()
+    if may_share:  # A daemon runs no application code, but may read the application's settings.
+        instrument(chosen.trace)
+    sentry.remember_scope()
 
     def open_with(
         settings: Settings,

@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from enum import Enum
 from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
@@ -37,6 +38,12 @@ Waking the thread for every log line would be more expensive than writing the li
 """
 
 RETRY_BACKOFF = Backoff(1.0, 60.0)
+
+
+def untraced() -> AbstractContextManager[object]:
+    """Hide an exporter's requests from OpenTelemetry, whose spans would cause further exports."""
+    instrumentation = sys.modules.get("opentelemetry.instrumentation.utils")
+    return getattr(instrumentation, "suppress_instrumentation", nullcontext)()
 
 
 class _SenderWakeup(Enum):

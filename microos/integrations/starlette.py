@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from typing import Any
 
@@ -25,10 +25,12 @@ from microos._base.extras import missing_extra
 from microos._execution.current_node import using_node
 from microos._startup.open import open as open_under_trio
 from microos._startup.supervision import supervise
-from microos.errors import MicroosError
+from microos.errors import MicroosError, SettingsError
 from microos.http._probes import PATHS, run_probe
 from microos.integrations._frameworks import public_response
 from microos.service._service import Service
+from microos.settings import Settings
+from microos.trace._instrumentation import instrument
 from microos.trace._web import AsgiTracingMiddleware
 
 try:
@@ -73,6 +75,9 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
     inspect.signature(aio.open).bind(*services, **options)  # Report a misspelled option now.
     if app.middleware_stack is not None or hasattr(app.state, "microos"):
         raise RuntimeError("call install() only once for each application, before it starts")
+    with suppress(SettingsError):  # The lifespan reports this, if the settings are still the same.
+        # The application may connect to a database before its lifespan starts.
+        instrument((options.get("settings") or Settings.load()).trace)
     app.state.microos = None
     own_lifespan, build = app.router.lifespan_context, app.build_middleware_stack
 

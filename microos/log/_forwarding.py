@@ -14,6 +14,7 @@ from contextlib import suppress
 from tblib import pickling_support  # type: ignore[import-untyped]
 
 from microos._base import limits
+from microos._telemetry import sentry
 from microos._telemetry.log_record import describe_error
 from microos.log._formats import (
     IMMUTABLE,
@@ -59,7 +60,7 @@ class _ForwardingHandler(logging.Handler):
         if _is_routine(record):
             return
         try:
-            self._send(pickle.dumps(_portable_attributes(record)))
+            self._send(pickle.dumps((_portable_attributes(record), sentry.captures_logs())))
         except Exception:
             self.handleError(record)
 
@@ -99,13 +100,31 @@ def _portable_attributes(record: logging.LogRecord) -> dict[str, object]:
 
 def emit_forwarded(data: bytes) -> None:
     """Pass a record from `forward_logs` to this process's handlers."""
-    attributes = pickle.loads(data)
+    attributes, was_captured = pickle.loads(data)
     if packed := attributes.get("exc_info"):
         error = unpack_exception(packed)
         attributes["exc_info"] = (type(error), error, error.__traceback__)
+    logger = logging.getLogger(attributes["name"])
     # An exception in the application's filter or handler must not stop the node.
     with suppress(Exception):
-        logging.getLogger(attributes["name"]).handle(logging.makeLogRecord(attributes))
+        record = logging.makeLogRecord(attributes)
+        if not was_captured:
+            logger.handle(record)
+        elif not logger.disabled and logger.filter(record):
+            _call_handlers(logger, record)
+
+
+def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Do the work of `Logger.callHandlers`, where Sentry would capture the record a second time."""
+    handlers = list(logger.handlers)
+    while logger.propagate and logger.parent is not None:
+        logger = logger.parent
+        handlers += logger.handlers
+    if not handlers and logging.lastResort is not None:
+        handlers.append(logging.lastResort)
+    for handler in handlers:
+        if record.levelno >= handler.level:
+            handler.handle(record)
 
 
 def pack_exception(error: BaseException) -> bytes:

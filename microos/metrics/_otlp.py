@@ -15,6 +15,7 @@ from typing import Any
 from microos._base.extras import missing_extra
 from microos._base.urls import redact_url
 from microos._base.version import microos_version
+from microos._telemetry.background_sender import untraced
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.identity import identity
 from microos._telemetry.metric import START_TIME_NS
@@ -98,7 +99,8 @@ class OtlpExporter(PeriodicExporter):
         # Create a new exporter for each export, so that a forked child never reuses its parent's
         # connection.
         exporter = OTLPMetricExporter(self._url)
-        exporter.export(otel.MetricsData([otel.ResourceMetrics(resource, [data], "")]))
+        with untraced():
+            exporter.export(otel.MetricsData([otel.ResourceMetrics(resource, [data], "")]))
         exporter.shutdown()
 
     def _skip(self, families: list[MetricFamily]) -> None:

@@ -27,7 +27,7 @@ streaming endpoint, middleware runs until the stream ends.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, nullcontext
 from functools import partial
 from inspect import iscoroutinefunction
 from math import inf
@@ -50,7 +50,9 @@ from microos._execution.portal.activity import activity_context
 from microos._execution.portal.proxy import Adapter, SameLoopAdapter
 from microos._execution.scheduler import Scheduler
 from microos._security.access import LEEWAY, Authorizer, Identity, TokenRecipient
+from microos._telemetry import sentry
 from microos._telemetry.log_record import describe_error, log_event
+from microos._telemetry.span_recorder import current_span
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -290,6 +292,9 @@ def _bind(
     chain = compose(middleware, innermost) if middleware else None
     outer_node = runner.node if chain is None else node
     needs_steps = chain is not None or keyed_limiter is not None
+    # A task's attempt has a scope of its own, and microos's own services have no node to run in.
+    is_isolated = not endpoint.is_task and runner.node is not None
+    sentry_scope = partial(sentry.isolated, name) if is_isolated else nullcontext
 
     def run(call: Call, arguments: tuple[Any, ...], function: Function) -> Awaitable[Any]:
         """Run a function through the middleware chain, if there is one."""
@@ -438,7 +443,7 @@ def _bind(
             identity=identity,
             node=incoming.caller,
         )
-        with call_context(outer_node, call):
+        with call_context(outer_node, call), sentry_scope():
             try:
                 if incoming.flags & STREAMS or has_streams:
                     endpoint.check_streams(incoming.flags)
@@ -451,6 +456,9 @@ def _bind(
             except BaseException as error:
                 cause = error if isinstance(error, Exception) else runner.to_failure(error)
                 failure = boundary.error_for_caller(endpoint, cause)
+                is_logged = failure is not unwrap_group(cause) and not endpoint.is_task
+                if is_logged and sentry.is_active():
+                    await sentry.report(name, unwrap_group(cause), _sentry_tags(failure))
                 if has_application_errors(failure):
                     await runner.adapter.run_function(partial(capture, failure))
                 if failure.reason == "handler":
@@ -460,6 +468,12 @@ def _bind(
         return HandlerResponse(body, call.reply_metadata) if call.reply_metadata else body
 
     return respond
+
+
+def _sentry_tags(failure: MicroosError) -> dict[str, str]:
+    span = current_span()
+    trace_id = "" if span is None else span.trace.id.hex()
+    return {"error_id": str(failure.facts["id"]), "trace": trace_id}
 
 
 async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:

@@ -29,6 +29,11 @@ class TraceSettings(Section, frozen=True, kw_only=True):
     ttl: Seconds = 3600.0
     """The retention period for stored traces, in seconds."""
 
+    instrument: bool = False
+    """Whether traces include SQL queries and outgoing HTTP requests. Requires the `otel` extra, and
+    OpenTelemetry's package for each library, such as `opentelemetry-instrumentation-psycopg`.
+    """
+
     zipkin: Url = ""
     """The URL of a Zipkin server to export stored traces to, such as
     `http://127.0.0.1:9411/api/v2/spans`. Set it on all nodes.

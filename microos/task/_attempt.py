@@ -16,6 +16,7 @@ from microos._base.exceptions import origin_of, unwrap_group
 from microos._cluster.calls.incoming import NO_METADATA, IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._execution.portal.activity import Activity
+from microos._telemetry import sentry
 from microos._telemetry.log_record import describe_error, safe_excerpt
 from microos._telemetry.span import TASK_ID
 from microos.errors import MicroosError, RejectedError, RemoteError
@@ -37,6 +38,41 @@ class AttemptEnd(NamedTuple):
     """What the function raised, for the log."""
     retry_delay: float | None = None
     """The seconds that the function asked to wait by raising `RetryLater`."""
+    is_reported: bool = False
+    """Whether its failure has been sent to Sentry."""
+
+    @property
+    def is_error(self) -> bool:
+        """Whether something went wrong, as opposed to a retry that was asked for."""
+        return bool(self.outcome.error) and self.retry_delay is None
+
+
+async def report_failure(assignment: Assignment, end: AttemptEnd) -> AttemptEnd:
+    """Send an attempt's failure to Sentry, unless that has been done or Sentry isn't in use."""
+    outcome = end.outcome
+    if end.is_reported or not end.is_error or outcome.kind == "interrupted":
+        return end
+    if not sentry.is_active():
+        return end
+    failure = outcome.error if end.exception is None else unwrap_group(end.exception)
+    await sentry.report(assignment.name, failure, _sentry_tags(assignment, outcome.kind))
+    return end._replace(is_reported=True)
+
+
+async def report_overdue(assignment: Assignment) -> None:
+    """Tell Sentry about an attempt that can't be stopped."""
+    problem = "the attempt has exceeded its timeout, and is still running"
+    with sentry.isolated(assignment.name):
+        await sentry.report(assignment.name, problem, _sentry_tags(assignment, "overdue"))
+
+
+def _sentry_tags(assignment: Assignment, outcome: str) -> dict[str, str]:
+    return {
+        "task_id": assignment.id,
+        "attempt": str(assignment.attempt),
+        "outcome": outcome,
+        "trace": assignment.span[:16].hex(),
+    }
 
 
 class AttemptListener(Protocol):
@@ -89,6 +125,10 @@ class LocalAttempt:
         self._scope.cancel()
 
     async def run(self) -> AttemptEnd:
+        with sentry.isolated(self._assignment.name):
+            return await report_failure(self._assignment, await self._run())
+
+    async def _run(self) -> AttemptEnd:
         clock = self._clock
         timeout_at = clock.now() + self._function.endpoint.options.timeout
         error: MicroosError | None = None

@@ -1,7 +1,7 @@
 """What a worker and its child process say to each other, over a socket pair.
 
     parent ── ChildSetup, then one Assignment at a time ──▶ child
-           ◀── ChildReady, then ChildLog, ChildProgress, ChildReturned and ChildFinished
+           ◀── ChildReady, then ChildLog, ChildProgress, ChildReturned, ChildFlushing, ChildFinished
 
 Each message is a pickle, preceded by its length. Both ends run the same code as the same user.
 """
@@ -96,9 +96,14 @@ class ChildReturned(NamedTuple):
     """The function has returned, and its result is being encoded."""
 
 
+class ChildFlushing(NamedTuple):
+    """The function has failed, and its failure is being sent to Sentry."""
+
+
 class ChildFinished(NamedTuple):
     outcome: AttemptOutcome
     exception: bytes
     retry_delay: float | None
+    is_reported: bool
     memory: int
     """The child's resident set size, in bytes."""

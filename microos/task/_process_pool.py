@@ -52,6 +52,7 @@ from microos.task._child_messages import (
     ChildApplication,
     ChildFailed,
     ChildFinished,
+    ChildFlushing,
     ChildLog,
     ChildProgress,
     ChildReady,
@@ -75,7 +76,7 @@ START_RETRY_DELAY = 5.0
 """Seconds before a task is tried again whose child failed to start."""
 
 ENCODING_TIMEOUT = 60.0
-"""Seconds beyond its timeout that a function that has returned gets for delivering its result."""
+"""Seconds beyond its timeout that a function that has ended gets for delivering its outcome."""
 
 IDLE_TIMEOUT = 300.0
 """Seconds after which an idle child exits."""
@@ -245,6 +246,7 @@ class _Child:
         # The current attempt.
         self.listener: AttemptListener | None = None
         self.has_returned = False
+        self.is_flushing = False
         self.finished: ChildFinished | None = None
         self._changed = trio.lowlevel.ParkingLot()
         self._stream: trio.SocketStream | None = None
@@ -264,6 +266,7 @@ class _Child:
     async def start_attempt(self, assignment: Assignment, listener: AttemptListener) -> None:
         self.listener = listener
         self.has_returned = False
+        self.is_flushing = False
         self.finished = None
         await self._send(assignment)
 
@@ -350,6 +353,8 @@ class _Child:
                 self.listener.on_progress(fraction, text)
             case ChildReturned():
                 self.has_returned = True
+            case ChildFlushing():
+                self.is_flushing = True
             case ChildFinished():
                 self.finished = message
         self.wake()
@@ -435,7 +440,7 @@ class _ProcessAttempt:
         with clock.timeout_at(clock.now() + self._function.endpoint.options.timeout):
             await child.start_attempt(self._assignment, self._listener)
             await child.wait_finished()
-        if child.has_returned:
+        if child.has_returned or child.is_flushing:
             with clock.timeout_at(clock.now() + ENCODING_TIMEOUT):
                 await child.wait_finished()
 
@@ -445,7 +450,9 @@ class _ProcessAttempt:
             exception = None
             if finished.exception:  # Unpickling runs the application's code.
                 exception = await trio.to_thread.run_sync(unpack_exception, finished.exception)
-            return AttemptEnd(finished.outcome, exception, finished.retry_delay)
+            return AttemptEnd(
+                finished.outcome, exception, finished.retry_delay, finished.is_reported
+            )
         if child.has_returned:
             problem = f"the function returned, but {child.describe_exit()}"
             return AttemptEnd(AttemptOutcome("succeeded", problem))

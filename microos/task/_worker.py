@@ -25,10 +25,18 @@ import trio
 
 from microos._base.task_pool import TaskPool
 from microos._cluster.consensus.sessions.session import NodeSession
+from microos._telemetry import sentry
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.task._assignments import Assignment, AssignmentFeed, PollAssignments, WorkerNews
-from microos.task._attempt import Attempt, AttemptEnd, AttemptListener, LocalAttempt
+from microos.task._attempt import (
+    Attempt,
+    AttemptEnd,
+    AttemptListener,
+    LocalAttempt,
+    report_failure,
+    report_overdue,
+)
 from microos.task._commands import (
     AttemptOutcome,
     FinishAttempt,
@@ -263,7 +271,10 @@ class TaskWorker:
             end = AttemptEnd(AttemptOutcome("unstarted")) if is_too_late else await attempt.run()
         finally:
             self._leases.drop(attempt)
-        if assignment.fence not in registration.cancelled_fences:
+        if end.is_error and assignment.fence not in registration.cancelled_fences:
+            # A child can't report its own death, and Sentry may be initialized only in its parent.
+            with sentry.isolated(assignment.name):
+                await report_failure(assignment, end)
             self._log(assignment, end)
         outcome = self._outcome_of(assignment, end)
         report = FinishAttempt(assignment.id, assignment.name, assignment.fence, outcome)
@@ -295,8 +306,6 @@ class TaskWorker:
 
     def _log(self, assignment: Assignment, end: AttemptEnd) -> None:
         outcome = end.outcome
-        if not outcome.error or end.retry_delay is not None:
-            return
         log_event(
             self._kernel.runtime.observe,
             "warning" if outcome.kind == "interrupted" else "error",
@@ -401,6 +410,8 @@ class _ProgressReporter:
                 'add timeouts to its blocking calls, or use executor="process"'
             ),
         )
+        if sentry.is_active():
+            self._kernel.tasks.spawn(partial(report_overdue, self._assignment))
         self._send_soon()
 
     def on_return(self) -> None:

@@ -19,7 +19,7 @@ import msgspec
 
 from microos._base.url_request import request_for
 from microos._base.urls import redact_url
-from microos._telemetry.background_sender import BackgroundSender
+from microos._telemetry.background_sender import BackgroundSender, untraced
 from microos._telemetry.log_record import log_event
 from microos._telemetry.span import Span, exception_attributes
 from microos.errors import SettingsError, UnavailableError
@@ -128,7 +128,8 @@ def verify_zipkin(url: str) -> None:
         SettingsError: If the URL is malformed, or the server rejects its path or credentials.
     """
     try:
-        _zipkin_sender(url, STARTUP_TIMEOUT)([])
+        with untraced():
+            _zipkin_sender(url, STARTUP_TIMEOUT)([])
     except UnavailableError:
         pass
     except ValueError as error:
@@ -150,7 +151,8 @@ def start_exporter(url: str, send: Send, observe: Callable[[str, object], None])
 
     def send_and_report(spans: Sequence[Span]) -> None:
         nonlocal reported
-        send(spans)
+        with untraced():
+            send(spans)
         if not exporter.queued and (count := exporter.dropped - reported):
             reported += count
             log_event(

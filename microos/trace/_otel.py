@@ -3,18 +3,28 @@
 Once you call `microos.trace.bridge_opentelemetry()`, spans created by this process's OpenTelemetry
 instrumentation (for FastAPI or SQLAlchemy, for example) are recorded in the same traces as microos
 spans, and appear in `microos trace`.
+
+The setting `trace.instrument` (`_instrumentation.py`) asks for less, and needs no `TracerProvider`.
+It only records calls to libraries, as children of the current microos span. Unlike the bridge, it
+leaves OpenTelemetry's context alone. Otherwise, a provider that the application has set up would
+adopt our sampling decision, and lose 99% of its spans.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import Token
+from functools import cache
 from typing import Any
+from weakref import WeakSet
 
 from microos._base import limits
 from microos._base.exceptions import redact_pydantic_input
 from microos._base.extras import missing_extra
 from microos._telemetry import span_recorder as recorder
+from microos._telemetry.durations import SERVER_ERROR
 from microos._telemetry.log_record import safe_excerpt, safe_str
 from microos._telemetry.span import Span, SpanEvent, exception_attributes
 from microos._telemetry.span_recorder import RecordedSpan
@@ -33,6 +43,7 @@ try:
     from opentelemetry.sdk.trace import Event as OtelEvent
     from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
     from opentelemetry.sdk.trace.export import SpanExportResult
+    from opentelemetry.sdk.trace.sampling import ALWAYS_ON, Decision, ParentBased, StaticSampler
     from opentelemetry.trace import (
         SpanContext,
         SpanKind,
@@ -51,6 +62,14 @@ KINDS = {
     "publish": SpanKind.PRODUCER,
     **{kind.name.lower(): kind for kind in SpanKind},
 }
+
+URL_ATTRIBUTES = ("http.url", "http.target", "url.full")
+
+PARAMETER_ATTRIBUTES = ("db.statement.parameters", "db.query.parameter", "url.query")
+"""The prefixes of the attributes that hold a query's values, which may be secrets."""
+
+_bridged: WeakSet[TracerProvider] = WeakSet()
+"""The providers all of whose spans are recorded."""
 
 
 def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
@@ -71,6 +90,7 @@ def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
             "opentelemetry.trace.set_tracer_provider first, or pass a provider"
         )
     chosen.add_span_processor(_OtelSpanProcessor())
+    _bridged.add(chosen)
     recorder.set_external_tracer(_OtelTracer())
 
 
@@ -91,10 +111,7 @@ class _OtelTracer:
         )
 
     def enter(self, span: RecordedSpan) -> Token[context.Context]:
-        ours = span.trace
-        flags, state = ours.is_sampled | ours.random_flag, ours.propagated.get("tracestate", "")
-        found = _context_of(ours.id.hex(), f"{span.id:016x}", flags, state)
-        return context.attach(trace.set_span_in_context(trace.NonRecordingSpan(found)))
+        return context.attach(_as_parent(span))
 
     def leave(self, token: Token[context.Context]) -> None:
         context.detach(token)
@@ -128,6 +145,140 @@ class _OtelSpanProcessor(SpanProcessor):
                     redacted = redact_pydantic_input(safe_str(stack))
                     ours.traceback = (redacted[-limits.TRACEBACK_LENGTH :],)
         ours.end()
+
+
+class _LibraryTracing(trace.TracerProvider):
+    """The provider that `trace.instrument` gives to instrumentors.
+
+    An instrumentor accepts only one provider, and only once. This one therefore offers each span to
+    the application's provider first, which may be set up later, and would otherwise get nothing.
+    """
+
+    def __init__(self) -> None:
+        self.scopes: set[str] = set()
+        """The modules of the instrumentors, which name their tracers."""
+        self._watched: WeakSet[TracerProvider] = WeakSet()
+        # An unsampled trace is still stored if it turns out to be slow, so it needs its spans.
+        record_only = StaticSampler(Decision.RECORD_ONLY)
+        sampler = ParentBased(
+            ALWAYS_ON, remote_parent_not_sampled=record_only, local_parent_not_sampled=record_only
+        )
+        self._own = TracerProvider(sampler, Resource.get_empty(), shutdown_on_exit=False)
+        self.watch(self._own)
+
+    def watch(self, provider: trace.TracerProvider) -> None:
+        """Record the library spans of a provider, unless it is only a placeholder."""
+        if isinstance(provider, TracerProvider) and provider not in self._watched:
+            # The lock keeps two threads from adding a processor each.
+            with _watching:
+                if provider not in self._watched:
+                    provider.add_span_processor(_LibrarySpanProcessor(provider, self.scopes))
+                    self._watched.add(provider)
+
+    def get_tracer(self, *arguments: Any, **options: Any) -> trace.Tracer:
+        # Until the application sets a provider, its tracer is a proxy that records nothing.
+        theirs = trace.get_tracer_provider().get_tracer(*arguments, **options)
+        return _LibraryTracer(self, theirs, self._own.get_tracer(*arguments, **options))
+
+
+class _LibraryTracer(trace.Tracer):
+    """Starts a span with the application's tracer or, if that doesn't record it, with ours."""
+
+    def __init__(self, tracing: _LibraryTracing, theirs: trace.Tracer, ours: trace.Tracer) -> None:
+        self._tracing = tracing
+        self._theirs = theirs
+        self._ours = ours
+
+    def start_span(self, name: str, context: Any = None, *arguments: Any, **options: Any) -> Any:
+        self._tracing.watch(trace.get_tracer_provider())
+        theirs = self._theirs.start_span(name, context, *arguments, **options)
+        current = recorder.current_span()
+        if current is None or theirs.is_recording():
+            return theirs
+        # The parent only decides which trace an outgoing request's headers continue.
+        if theirs.get_span_context().is_valid:
+            parent = trace.set_span_in_context(theirs)
+        else:
+            parent = _as_parent(current)
+        return self._ours.start_span(name, parent, *arguments, **options)
+
+    @contextmanager
+    def start_as_current_span(  # type: ignore[override]
+        self, name: str, *arguments: Any, end_on_exit: bool = True, **options: Any
+    ) -> Iterator[trace.Span]:
+        span = self.start_span(name, *arguments, **options)
+        with trace.use_span(
+            span,
+            end_on_exit,
+            options.get("record_exception", True),
+            options.get("set_status_on_exception", True),
+        ):
+            yield span
+
+
+class _LibrarySpanProcessor(SpanProcessor):
+    """Records queries and outgoing requests as children of the current microos span."""
+
+    def __init__(self, provider: TracerProvider, scopes: set[str]) -> None:
+        self._provider = provider
+        self._scopes = scopes
+
+    def on_end(self, span: ReadableSpan) -> None:
+        """Record a finished span. This runs in the context of the code that made the call."""
+        outer = recorder.current_span()
+        scope = span.instrumentation_scope
+        if outer is None or self._provider in _bridged:
+            return
+        if scope is None or scope.name not in self._scopes:
+            return
+        assert span.context and span.start_time and span.end_time
+        fields = _fields_without_parameters(span)
+        ours = outer.trace.recorder.span("client", span.name[: limits.SPAN_NAME_LENGTH], fields)
+        ours.id = span.context.span_id  # The server's span names this one as its parent.
+        ours.started -= (span.end_time - span.start_time) / 1e9
+        status = fields.get("http.response.status_code") or fields.get("http.status_code")
+        if span.status.status_code is StatusCode.ERROR:
+            if isinstance(status, int) and status < SERVER_ERROR:
+                ours.error = f"status {status}"  # This is a rejection.
+            elif status:
+                ours.fail(f"status {status}")
+            else:
+                # Keep only the exception's type, because its message may quote the parameters.
+                ours.fail((span.status.description or "error").partition(":")[0])
+        ours.end()
+
+
+def _fields_without_parameters(span: ReadableSpan) -> dict[str, Any]:
+    fields = {}
+    for name, value in (span.attributes or {}).items():
+        if name in URL_ATTRIBUTES:
+            fields[name] = recorder.to_field_value(str(value).partition("?")[0])
+        elif value != "" and not name.startswith(PARAMETER_ATTRIBUTES):
+            fields[name] = recorder.to_field_value(value)
+    return fields
+
+
+_watching = threading.Lock()
+_library_tracing = cache(_LibraryTracing)
+
+
+def enable_instrumentors(instrumentors: Sequence[Any]) -> None:
+    """Record the spans of these instrumentors, and enable those that the application hasn't."""
+    tracing = _library_tracing()
+    tracing.watch(trace.get_tracer_provider())
+    for each in instrumentors:
+        tracing.scopes.add(type(each).__module__)
+        if not each.is_instrumented_by_opentelemetry:
+            each.instrument(tracer_provider=tracing, skip_dep_check=True)
+
+
+def _as_parent(span: RecordedSpan) -> context.Context:
+    """Return OpenTelemetry's current context, with `span` as its current span."""
+    ours = span.trace
+    flags = ours.is_sampled | ours.random_flag
+    state = ours.propagated.get("tracestate", "")
+    found = _context_of(ours.id.hex(), f"{span.id:016x}", flags, state)
+    return trace.set_span_in_context(trace.NonRecordingSpan(found))
 
 
 def _context_of(trace_id: str, span_id: str, flags: int = SAMPLED, state: str = "") -> SpanContext:
