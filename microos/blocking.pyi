@@ -664,6 +664,10 @@ class Bucket(Generic[T]):
     def scan(
         self, prefix: bytes, *, after: bytes | None = ..., timeout: float | None = ...
     ) -> Scan[bytes, T]: ...
+    @overload
+    def list_keys(self, prefix: str = ..., *, timeout: float | None = ...) -> list[str]: ...
+    @overload
+    def list_keys(self, prefix: bytes, *, timeout: float | None = ...) -> list[bytes]: ...
     def watch(self, key: str | bytes) -> KeyWatch[Item[T] | None]: ...
     def put(
         self,
@@ -693,6 +697,13 @@ class Bucket(Generic[T]):
         consistency: ConsistencyLevel | None = ...,
         timeout: float | None = ...,
     ) -> Version: ...
+    def delete_many(
+        self,
+        keys: Collection[K],
+        *,
+        consistency: ConsistencyLevel | None = ...,
+        timeout: float | None = ...,
+    ) -> dict[K, Version]: ...
     def update(
         self,
         key: str | bytes,

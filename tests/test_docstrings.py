@@ -30,6 +30,7 @@ from tests.proc.processes import TIMEOUT
 from tests.public_api import classes, exports, is_ours, members
 
 ROOT = Path(microos.__file__).parents[1]
+BACKEND_LIBRARIES = ("cachelib.", "django.", "limits.")
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 
 
@@ -43,9 +44,9 @@ def public_functions() -> dict[str, tuple[Any, type | None]]:
             for member in ("__init__", *members(cast(type, value))):
                 method = inspect.getattr_static(value, member, None)
                 method = getattr(method, "__func__", method)
-                # Django documents the methods that its backends have to implement.
+                # These libraries document the methods that their backends have to implement.
                 is_hook = member != "__init__" and any(
-                    base.__module__.startswith("django.") and member in vars(base)
+                    base.__module__.startswith(BACKEND_LIBRARIES) and member in vars(base)
                     for base in value.__mro__
                 )
                 if inspect.isfunction(method) and is_ours(method) and not is_hook:

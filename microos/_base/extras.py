@@ -9,6 +9,7 @@ from __future__ import annotations
 
 REQUIREMENTS = {
     "auth": ["joserfc>=1", "zxcvbn>=4.5"],
+    "cachelib": ["cachelib>=0.13"],
     "cassandra": ["cassandra-driver>=3.29.2"],
     "cli": ["click>=8.1", "rich>=14"],
     "cron": ["cronsim>=2.7", "tzdata>=2024.1"],
@@ -21,6 +22,7 @@ REQUIREMENTS = {
     "http": ["anyio>=4", "starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],
     "httpx": ["httpx>=0.27"],
     "kafka": ["confluent-kafka>=2.6"],
+    "limits": ["limits>=5"],
     "memcached": ["pymemcache>=4"],
     "mysql": ["pymysql>=1.2", "sqlalchemy>=2.0.41"],
     "opensearch": ["opensearch-py>=2.8"],

@@ -576,7 +576,7 @@ by anti-entropy.
 
 KV_BULK_KEYS = 1024
 KV_BULK_BYTES = 8 * MIB
-"""The limits on the keys and bytes that one `get_many` or `put_many` call keeps in flight."""
+"""The limits on the keys and bytes that one multi-key operation keeps in flight."""
 
 KV_ENGINE_QUEUE_MAX = 65_536
 """The number of a node's requests that may wait for one external engine."""

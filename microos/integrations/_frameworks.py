@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import logging
 import threading
+from contextlib import suppress
 from http import HTTPStatus
+from importlib import import_module, metadata
 from typing import Any
 
 from microos import blocking
@@ -77,6 +79,16 @@ def _is_deployment_fault(error: MicroosError) -> bool:
         or "signature_mismatch" in error.facts
         or isinstance(error.__cause__, InvalidValueError)
     )
+
+
+def register_limits_storage() -> None:
+    """Make `microos://` a valid storage URI for Flask-Limiter and slowapi, if they are installed.
+
+    `limits` has no entry points, and only knows the storages that have been imported.
+    """
+    with suppress(ImportError):
+        metadata.distribution("limits")  # An application may have its own module with this name.
+        import_module("microos.integrations.limits")
 
 
 def _phrase(status: int) -> str:

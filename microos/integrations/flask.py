@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from microos import blocking
@@ -12,7 +12,11 @@ from microos._base.extras import missing_extra
 from microos._execution.current_node import nodes, using_node
 from microos.errors import MicroosError
 from microos.http._probes import WsgiProbeMiddleware
-from microos.integrations._frameworks import open_if_available, public_response
+from microos.integrations._frameworks import (
+    open_if_available,
+    public_response,
+    register_limits_storage,
+)
 from microos.service._service import Service
 from microos.trace._web import WsgiTracingMiddleware
 
@@ -21,8 +25,10 @@ try:
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "flask")) from error
 
-__all__ = ["Microos"]
+__all__ = ["Microos", "create_cache"]
 __dir__ = dir_of_exports(globals())
+
+register_limits_storage()
 
 
 class Microos:
@@ -91,6 +97,41 @@ class Microos:
                 return body
 
         app.wsgi_app = WsgiProbeMiddleware(wsgi_app, self.node)  # type: ignore[method-assign, assignment]
+
+
+def create_cache(
+    app: Flask, config: Mapping[str, Any], args: Sequence[Any], options: Mapping[str, Any]
+) -> Any:
+    """Return the backend for Flask-Caching, which calls this function if `CACHE_TYPE` names it.
+
+    The backend is a `microos.integrations.cachelib.BucketCache` that evicts values when memory
+    runs short. It uses the bucket `flask.cache`, and signs values with the `SECRET_KEY`.
+
+    Args:
+        app: The application.
+        config: The application's configuration, combined with that of the extension.
+        args: Positional arguments for `BucketCache`, from `CACHE_ARGS`.
+        options: Keyword arguments for `BucketCache`, such as `bucket`, from `CACHE_OPTIONS`.
+
+    Raises:
+        ImportError: If the `cachelib` extra isn't installed.
+        TypeError: If an option is unknown.
+        ValueError: If an option is invalid, or the application has no `SECRET_KEY`.
+    """
+    # Flask-Caching can't be given the class itself, because it withholds the configuration from a
+    # backend whose import path contains "cachelib".
+    from microos.integrations.cachelib import BucketCache
+
+    defaults = {
+        "secret_key": config.get("SECRET_KEY"),
+        "secret_key_fallbacks": config.get("SECRET_KEY_FALLBACKS") or (),
+        "key_prefix": config.get("CACHE_KEY_PREFIX"),
+        "evict": not options.get("durable"),
+    }
+    if not args:
+        defaults["bucket"] = "flask.cache"
+    arguments: dict[str, Any] = {**defaults, **options}
+    return BucketCache(*args, **arguments)
 
 
 def _handle_error(error: MicroosError) -> Response:

@@ -27,7 +27,7 @@ from microos._startup.open import open as open_under_trio
 from microos._startup.supervision import supervise
 from microos.errors import MicroosError, SettingsError
 from microos.http._probes import PATHS, run_probe
-from microos.integrations._frameworks import public_response
+from microos.integrations._frameworks import public_response, register_limits_storage
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.trace._instrumentation import instrument
@@ -47,6 +47,8 @@ __all__ = ["install"]
 __dir__ = dir_of_exports(globals())
 
 _PROBE_THREADS = 4
+
+register_limits_storage()
 
 
 def install(app: Starlette, *services: Service, **options: Any) -> None:

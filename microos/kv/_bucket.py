@@ -63,6 +63,9 @@ ConsistencyLevel = Literal["one", "quorum"]
 
 CONSISTENCY_LEVELS = ("one", "quorum")
 
+BulkWrite = tuple[bytes, bytes | None]
+"""A key and its encoded value, or None to delete the key."""
+
 TIMEOUT_MAX = 1e9
 """Timeouts are clamped to this many seconds so that they fit into message fields."""
 
@@ -138,12 +141,7 @@ class Bucket(Handle, Generic[T]):
 
     def __init__(self, options: BucketOptions) -> None:
         name, type, ttl, consistency, timeout = options
-        require_str("bucket name", name)
-        if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_LENGTH:
-            raise ValueError(
-                f"invalid bucket name {name!r}: must be 1 to {limits.KV_BUCKET_LENGTH} bytes long "
-                "and must not contain null bytes"
-            )
+        require_bucket_name(name)
         self.name: str = name
         """The bucket's name."""
         self._ttl = _validate_ttl(ttl)
@@ -336,6 +334,36 @@ class Bucket(Handle, Generic[T]):
         (entry,) = await self._read_all([scanned.name], self._is_consistency_one(None), wait)
         return None if entry is None or is_tombstone(entry) else value_of(entry)
 
+    @overload
+    async def list_keys(self, prefix: str = "", *, timeout: float | None = None) -> list[str]: ...
+    @overload
+    async def list_keys(self, prefix: bytes, *, timeout: float | None = None) -> list[bytes]: ...
+    @in_caller
+    async def list_keys(self, prefix: Any = "", *, timeout: float | None = None) -> list[Any]:
+        """Return the keys in byte order, without reading their values.
+
+        The list includes every key that exists throughout the call. Unlike `scan`, it may also
+        include a key whose deletion hasn't reached all of its replicas yet.
+
+        Args:
+            prefix: Return only the keys that start with this prefix. Defaults to all keys. Keys are
+                returned as bytes if the prefix is bytes, and as strings otherwise.
+            timeout: Seconds to wait for each batch of keys. Defaults to the `kv.timeout` setting.
+
+        Raises:
+            NoQuorumError: If too few replicas responded in time.
+            RejectedError: If the prefix is a string, but a key isn't valid UTF-8.
+        """
+        start = _encode_key(prefix) if prefix else b""
+        wait = self._resolve_timeout(timeout)
+        names: list[bytes] = []
+        while True:
+            page = await in_node(self._scan_page(start, names[-1] if names else b"", wait))
+            names += page.names
+            if page.is_last:
+                break
+        return [self._decode_key(name) for name in names] if isinstance(prefix, str) else names
+
     def _decode_key(self, key: bytes) -> str:
         try:
             return key.decode()
@@ -488,11 +516,21 @@ class Bucket(Handle, Generic[T]):
             key: (_encode_key(key), self._encode_value(key, value)) for key, value in values.items()
         }
         ttl_ms = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
+        return await self._write_many(entries, ttl_ms, consistency, timeout)
+
+    @in_caller
+    async def _write_many(
+        self,
+        entries: Mapping[K, BulkWrite],
+        ttl_ms: int,
+        consistency: ConsistencyLevel | None,
+        timeout: float | None,
+    ) -> dict[K, Version]:
+        """Write or delete keys, and raise one error that accounts for all the failures."""
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
-        results = await in_node(
-            self._write_all(list(entries.values()), ttl_ms, consistency_one, wait)
-        )
+        writes = list(entries.values())
+        results = await in_node(self._write_all(writes, ttl_ms, consistency_one, wait))
         written: dict[K, Version] = {}
         failed: dict[K, MicroosError] = {}
         for key, result in zip(entries, results, strict=True):
@@ -505,9 +543,10 @@ class Bucket(Handle, Generic[T]):
         # Report an out-of-space error in preference to others, because retrying can't fix it.
         first, error = min(failed.items(), key=lambda each: not isinstance(each[1], LimitError))
         is_certain = not any(isinstance(each, UncertainError) for each in failed.values())
+        verb = "deleted" if bulk_operation_of(writes) == "delete_many" else "written"
         if is_certain and isinstance(error, LimitError):
             raise LimitError(
-                f"bucket {self.name!r}: {len(failed)} of {len(entries)} values were not written, "
+                f"bucket {self.name!r}: {len(failed)} of {len(entries)} values were not {verb}, "
                 f"starting at key {first!r}: {error}",
                 reason=error.reason,
                 keys=tuple(failed),
@@ -516,7 +555,7 @@ class Bucket(Handle, Generic[T]):
             raise error
         raise UncertainError(
             f"bucket {self.name!r}: {len(failed)} of {len(entries)} values may not have been "
-            f"written, starting at key {first!r} ({error}); retry the affected writes",
+            f"{verb}, starting at key {first!r} ({error}); retry the affected writes",
             keys=tuple(failed),
         ) from error
 
@@ -548,6 +587,44 @@ class Bucket(Handle, Generic[T]):
         """
         condition = _condition(False, if_version)
         return await self._put(key, None, 0, condition, None, consistency, timeout)
+
+    @in_caller
+    async def delete_many(
+        self,
+        keys: Collection[K],
+        *,
+        consistency: ConsistencyLevel | None = None,
+        timeout: float | None = None,
+    ) -> dict[K, Version]:
+        """Delete several keys in batched requests, and return the version of each deletion.
+
+        This is not a transaction. Each key is deleted independently, as if by `delete`, and doesn't
+        have to exist.
+
+        Args:
+            keys: A collection of string or bytes keys.
+            consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
+            timeout: Seconds to wait for each batch of up to 1,024 keys. Defaults to the
+                `kv.timeout` setting.
+
+        Raises:
+            UncertainError: If some keys may not have been deleted. They are in `facts["keys"]`, and
+                all others were deleted.
+            NoQuorumError: If too few replicas are available. Nothing was deleted.
+            OverloadedError: If the deletes timed out while queued, or the owners are out of memory
+                and can't store the tombstones. Nothing was deleted.
+
+        Example:
+            >>> pages = node.kv.bucket("pages", str)
+            >>> versions = await pages.put_many({"blog/1": "a", "blog/2": "b", "home": "c"})
+            >>> versions = await pages.delete_many(await pages.list_keys("blog/"))
+            >>> await pages.get_many(["blog/1", "blog/2", "home"])
+            {'home': 'c'}
+        """
+        if isinstance(keys, str | bytes):
+            raise TypeError(f"expected a list of keys, got {keys!r}; use delete() for a single key")
+        entries = {key: (_encode_key(key), None) for key in keys}
+        return await self._write_many(entries, 0, consistency, timeout)
 
     @in_caller
     async def update(
@@ -750,9 +827,9 @@ class Bucket(Handle, Generic[T]):
         raise NotImplementedError
 
     async def _write_all(
-        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
+        self, values: Sequence[BulkWrite], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
-        """Write (key, encoded value) pairs, and return a version or an error for each, in order."""
+        """Write or delete keys, and return a version or an error for each, in order."""
         raise NotImplementedError
 
     async def _read_modify_write(
@@ -811,6 +888,15 @@ class Bucket(Handle, Generic[T]):
         return f"<Bucket {self.name} {self._consistency}>"
 
 
+def require_bucket_name(name: str) -> None:
+    require_str("bucket name", name)
+    if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_LENGTH:
+        raise ValueError(
+            f"invalid bucket name {name!r}: must be 1 to {limits.KV_BUCKET_LENGTH} bytes long "
+            "and must not contain null bytes"
+        )
+
+
 def require_access(access: Authorizer, operation: str, bucket: str) -> None:
     """Raise `UnauthorizedError` unless the current actor may read or write a bucket."""
     if bucket.startswith(RESERVED_PREFIXES):
@@ -832,13 +918,18 @@ def values_of(keys: Iterable[K], entries: Iterable[bytes | None]) -> list[tuple[
     ]
 
 
+def bulk_operation_of(values: Sequence[BulkWrite]) -> str:
+    """Return the name of the method that these writes come from, for spans and errors."""
+    return "delete_many" if values and values[0][1] is None else "put_many"
+
+
 def batches(
-    values: Sequence[tuple[bytes, bytes]], size_max: int
-) -> Iterator[tuple[Sequence[tuple[bytes, bytes]], int]]:
+    values: Sequence[BulkWrite], size_max: int
+) -> Iterator[tuple[Sequence[BulkWrite], int]]:
     """Split (key, value) pairs into write batches, and yield each with its size in bytes."""
     start = size = 0
     for end, (key, value) in enumerate(values, 1):
-        size += len(key) + len(value)
+        size += len(key) + len(value or b"")
         if end - start == limits.KV_BULK_KEYS or size >= size_max or end == len(values):
             yield values[start:end], size
             start, size = end, 0

@@ -19,7 +19,14 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._bucket import Bucket, BucketOptions, batches, require_access
+from microos.kv._bucket import (
+    Bucket,
+    BucketOptions,
+    BulkWrite,
+    batches,
+    bulk_operation_of,
+    require_access,
+)
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
 from microos.kv._durable_machine import DurableConflict, DurableWrite
@@ -149,10 +156,10 @@ class DurableBucket(Bucket[T]):
             return (await _commit(self._store, write, deadline))[0]
 
     async def _write_all(
-        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
+        self, values: Sequence[BulkWrite], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
         results: list[Version | MicroosError] = []
-        with self._span("put_many"):
+        with self._span(bulk_operation_of(values)):
             deadline = await self._begin(wait, writes=True)
             items = [(self._prefix + key, value) for key, value in values]
             for batch, _ in batches(items, limits.KV_DURABLE_BATCH_BYTES):

@@ -47,7 +47,9 @@ from microos.kv._backend import COUNTER_MAX, BackendResult
 from microos.kv._bucket import (
     Bucket,
     BucketOptions,
+    BulkWrite,
     batches,
+    bulk_operation_of,
     is_visible,
     require_access,
 )
@@ -294,7 +296,7 @@ class EngineBucket(Bucket[T]):
     ) -> list[Any]:
         with self._span(operation):
             results = await self._engine.run(path, request, wait)
-            return results if operation == "put_many" else _checked(results)
+            return results if operation in ("put_many", "delete_many") else _checked(results)
 
     def _write_request(
         self,
@@ -348,13 +350,14 @@ class EngineBucket(Bucket[T]):
 
     @in_caller
     async def _write_all(
-        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
+        self, values: Sequence[BulkWrite], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
         self._check("kv.write")
         results: list[Any] = []
         for batch, _ in batches(values, limits.KV_BULK_BYTES):
+            request = self._write_request(batch, ttl_ms)
             try:
-                results += await self._run("put_many", self._write_request(batch, ttl_ms), wait)
+                results += await self._run(bulk_operation_of(batch), request, wait)
             except MicroosError as error:
                 results += [error] * len(batch)
         return [version_to_int(each) if isinstance(each, bytes) else each for each in results]

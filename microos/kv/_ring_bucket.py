@@ -15,7 +15,9 @@ from microos.errors import MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import (
     Bucket,
     BucketOptions,
+    BulkWrite,
     batches,
+    bulk_operation_of,
     is_visible,
     require_access,
 )
@@ -199,7 +201,7 @@ class RingBucket(Bucket[T]):
 
     @in_caller
     async def _write_all(
-        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
+        self, values: Sequence[BulkWrite], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
         self._check("kv.write")
         results: list[Any] = []
@@ -212,7 +214,7 @@ class RingBucket(Bucket[T]):
             try:
                 results += await self._driver.run_on_path(
                     _run_all,
-                    f"put_many {self.name}",
+                    f"{bulk_operation_of(batch)} {self.name}",
                     begin,
                     deadline,
                     size,

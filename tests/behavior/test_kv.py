@@ -61,6 +61,25 @@ async def test_many_keys_are_written_read_and_scanned(app: App, durable: bool) -
 
 
 @either_kind
+async def test_many_keys_are_listed_and_deleted(app: App, durable: bool) -> None:
+    node = await app.open()
+    pages = node.kv.bucket("pages", int, durable=durable)
+    neighbor = node.kv.bucket("pages2", int, durable=durable)
+    keys = [f"blog/{number:04}" for number in range(40)]
+    await pages.put_many(dict.fromkeys([*keys, "home"], 1))
+    await neighbor.put(keys[0], 2)
+
+    assert await pages.list_keys("blog/") == keys
+    deleted = await pages.delete_many([*keys, "missing"])
+
+    assert deleted.keys() == {*keys, "missing"}
+    assert await pages.list_keys(b"") == [b"home"]
+    assert await neighbor.get(keys[0]) == 2
+    with pytest.raises(TypeError, match="use delete"):
+        await pages.delete_many("home")
+
+
+@either_kind
 async def test_conditional_writes_apply_only_to_the_given_version(app: App, durable: bool) -> None:
     counts = (await app.open()).kv.bucket("counts", int, durable=durable)
     first = await counts.put("k", 1)

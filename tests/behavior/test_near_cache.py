@@ -59,6 +59,8 @@ async def test_a_process_reads_its_own_writes_through_any_handle(app: App) -> No
         (lambda: plain.incr("a"), 2),
         (lambda: counts.update("a", lambda n: n * 2, initial=0), 4),
         (lambda: counts.put_many({"a": 5}), 5),
+        (lambda: plain.delete_many(["a"]), None),
+        (lambda: plain.put("a", 6), 6),
         (lambda: plain.delete("a"), None),
     ]
 

@@ -187,6 +187,25 @@ def check_dev(node: Node) -> None:
             process.terminate()
 
 
+def check_cachelib(node: Node) -> None:
+    from microos.integrations.cachelib import BucketCache
+
+    cache = BucketCache(secret_key=generate_secret())
+    cache.set("visits", 1)
+    assert cache.inc("visits") == 2
+
+
+def check_limits(node: Node) -> None:
+    from limits import parse
+    from limits.strategies import STRATEGIES
+
+    from microos.integrations.limits import MicroosStorage
+
+    for strategy in STRATEGIES.values():
+        limiter = strategy(MicroosStorage())
+        assert [limiter.hit(parse("1/hour")) for _ in range(2)] == [True, False]
+
+
 def check_django(node: Node) -> None:
     from django.conf import settings
     from django.core.cache import cache

@@ -33,6 +33,7 @@ from microos import aio, blocking
 from microos._execution.current_node import using_node
 from microos.integrations.django import MicroosCache, SessionStore
 from microos.integrations.django._middleware import NodeMiddleware
+from microos.integrations.django._cache import check_caches
 from tests.integrations.django_project import configure_django
 from tests.proc.processes import TIMEOUT, eventually
 from tests.servers.caches import private
@@ -196,6 +197,31 @@ class TestCache:
         assert (first.get_many(range(300)), second.get("key")) == ({}, 2)
         assert session.exists(session.session_key)
 
+    def test_delete_pattern_follows_django_redis(self) -> None:
+        cache = MicroosCache("patterns", {"KEY_PREFIX": "[shop]"})
+        hashed = ["a" * 2000 + "x", "a" * 2000 + "y", "a\nx"]
+        keys = {"a1", "a2", "a*", "ax", "b/x", "", *hashed}
+        cache.set_many({"a1": 1, "ax": 1}, version=2)
+        matches = {
+            "a?": {"a1", "a2", "a*", "ax"},
+            "*x": {"ax", "b/x", hashed[0], hashed[2]},
+            "a[^1-2]": {"a*", "ax"},
+            r"a\*": {"a*"},
+            hashed[1]: {hashed[1]},
+            "A*": set(),
+            "*": keys,
+        }
+
+        with warnings.catch_warnings(action="ignore", category=base.CacheKeyWarning):
+            for pattern, expected in matches.items():
+                cache.set_many(dict.fromkeys([*keys, "a3"], 1))
+                cache.delete("a3")
+                assert cache.delete_pattern(pattern, itersize=4) == len(expected)
+                assert cache.get_many(keys).keys() == keys - expected
+
+        assert cache.delete_pattern("a*", version=2, prefix="s") == 0
+        assert cache.delete_pattern("a*", version=2) == 2
+
     def test_an_oversized_value_is_a_miss(self, caplog: pytest.LogCaptureFixture) -> None:
         cache, fits, large = MicroosCache("large", {}), bytes(2**20 - 100), bytes(2**20)
         cache.set("page", "stale")
@@ -237,6 +263,35 @@ class TestCache:
             assert cache.get("key") is None
             cache.delete("key")
         assert cache.get("key") is None
+
+
+@pytest.mark.parametrize(
+    ("entry", "problem"),
+    [
+        ({"LOCATION": "redis://:secret@localhost"}, "not the address of a server"),
+        ({"LOCATION": ["localhost:11211"]}, "not the address of a server"),
+        ({"LOCATION": "microos.cache"}, "reserved"),
+        ({"OPTIONS": {"CLIENT_CLASS": "DefaultClient"}}, "unknown option 'CLIENT_CLASS'"),
+        ({"OPTIONS": {"IGNORE_EXCEPTIONS": "False"}}, "Use True or False"),
+        ({"OPTIONS": {"IGNORE_EXCEPTIONS": True}}, "would log users out"),
+    ],
+)
+def test_the_system_check_reports_wrong_cache_settings(entry: dict[str, Any], problem: str) -> None:
+    backend = {"BACKEND": "microos.integrations.django.MicroosCache"}
+    caches = {
+        "default": backend,
+        "pages": {**backend, "LOCATION": "pages", "OPTIONS": {"IGNORE_EXCEPTIONS": True}},
+        "local": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", **entry},
+        "wrong": {**backend, **entry},
+    }
+    engine = "django.contrib.sessions.backends.cache" if "log users" in problem else "other"
+
+    with override_settings(CACHES=caches, SESSION_ENGINE=engine, SESSION_CACHE_ALIAS="wrong"):
+        [error] = check_caches()
+
+    assert error.msg.startswith("CACHES['wrong']")
+    assert problem in str(error)
+    assert "secret" not in str(error)
 
 
 session_calls = st.one_of(

@@ -87,6 +87,9 @@ async def conform(make: Callable[..., Bucket[Any]]) -> None:
     found = [item async for item in things.scan("many ")]
     assert found == sorted(names.items(), key=lambda item: item[0].encode())
     assert [key async for key, _ in things.scan("many 7*[")] == ["many 7*[é"]
+    assert await things.list_keys("many ") == [key for key, _ in found]
+    assert (await things.delete_many([*names, "missing"])).keys() == {*names, "missing"}
+    assert await things.get_many(names) == {}
 
     # A version is never reused, even for the same value after a deletion or an expiry.
     versions = [await things.put("again", 1)]

@@ -176,6 +176,8 @@ def clients(node: blocking.Node) -> dict[str, str]:
     return {m.name: m.state.name for m in node.members() if m.is_client}
 
 
+GUNICORN_BLOG = "gunicorn blog:app --config python:microos.integrations.gunicorn"
+
 SERVERS = [
     ("docs/guides/fastapi.md", "uvicorn", "--loop asyncio", ({"item": "a"},)),
     ("docs/guides/fastapi.md", "uvicorn", "--loop uvloop", ({"item": "b"},)),
@@ -231,6 +233,27 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
     states = clients(observer)
     assert {states[name] for name in joined} == {"LEFT"}, folder.log
     assert "Traceback" not in folder.log
+
+
+@pytest.mark.parametrize(
+    ("guide", "section", "command"),
+    [
+        ("flask.md", "Rate limits, caching and sessions", GUNICORN_BLOG),
+        ("fastapi.md", "Rate limits", "uvicorn limited:app"),
+    ],
+    ids=["flask", "fastapi"],
+)
+def test_workers_share_a_rate_limit(guide: str, section: str, command: str, folder: Folder) -> None:
+    folder.install(f"docs/guides/{guide}", section)
+    folder.write(blocks(guide, "python"))
+    folder.environment |= {"MICROOS_DATA_DIR": "data", "FLASK_SECRET_KEY": "-"}
+    del folder.environment["MICROOS_NODE"]
+
+    folder.serve(f"{command} --workers 2")
+    eventually(lambda: folder.run("curl -if localhost:8000/microos/health/ready"), "it is ready")
+    like = "curl -X POST -b jar -c jar -o body -w '%{http_code}' localhost:8000/likes"
+
+    assert [folder.run(like) for _ in range(5)] == ["200", "200", "200", "429", "429"], folder.log
 
 
 def test_the_readme_example_keeps_its_stock_across_a_restart(folder: Folder) -> None:

@@ -1,21 +1,37 @@
-"""The cache backend, which keeps values in the key-value store."""
+"""The cache backend, which keeps values in the key-value store.
+
+Django only warns about a key that is too long or unprintable, so such a key is stored under its
+hash. `delete_pattern` has to match the original, and each payload therefore starts with it:
+
+    payload = the key as JSON, a newline, the pickled value
+"""
 
 from __future__ import annotations
 
+import glob
+import json
 import pickle
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from fnmatch import fnmatchcase
 from math import inf
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django import conf
+from django.core import checks
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.utils.module_loading import import_string
 
 from microos._base import limits
+from microos.errors import UnavailableError, UncertainError
+from microos.integrations._buckets import HASHED, hashed, require_usable_name
 from microos.integrations._frameworks import logger
-from microos.integrations.django._signed_bucket import HASHED, PAYLOAD_MAX, SignedBucket, hashed
+from microos.integrations._signed_bucket import PAYLOAD_MAX
+from microos.integrations.django._signing import signed_bucket
 
-_KEY_CHARS_MAX = limits.KV_KEY_MAX // 4
-"""The length up to which a string fits into a key, whichever characters it contains."""
+_DEFAULT_BUCKET = "django.cache"
 
 
 class MicroosCache(BaseCache):  # type: ignore[misc]
@@ -25,7 +41,9 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
     values are evicted. A value larger than 1 MiB isn't cached, as with Memcached.
 
     While the store is unavailable, methods raise `microos.UnavailableError` or
-    `microos.UncertainError`. A cancelled async write may still take effect.
+    `microos.UncertainError` after `kv.timeout` seconds at most. With `IGNORE_EXCEPTIONS` in the
+    cache's `OPTIONS`, they log a warning instead, and a read is a miss. A cancelled async write may
+    still take effect.
 
     Args:
         location: The cache's `LOCATION`, which names its bucket. Defaults to `django.cache`.
@@ -37,22 +55,25 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
         super().__init__(params)
-        self._bucket = SignedBucket(location or "django.cache", evict=True)
+        self._bucket = signed_bucket(location or _DEFAULT_BUCKET, evict=True)
+        self._ignores_outages = bool(params.get("OPTIONS", {}).get("IGNORE_EXCEPTIONS"))
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return a key's value, or `default` if it is missing."""
-        payload = self._bucket.read(self._stored_key(key, version))
-        return default if payload is None else pickle.loads(payload)
+        payload = self._read(key, version)
+        return default if payload is None else _value_of(payload)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist, using batched requests."""
         stored = {key: self._stored_key(key, version) for key in keys}
-        found = self._bucket.read_many(list(stored.values()))
-        return {key: pickle.loads(found[name]) for key, name in stored.items() if name in found}
+        found: dict[str, bytes] = {}
+        with self._outage_policy():
+            found = self._bucket.read_many(list(stored.values()))
+        return {key: _value_of(found[name]) for key, name in stored.items() if name in found}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether a key exists."""
-        return self._bucket.read(self._stored_key(key, version)) is not None
+        return self._read(key, version) is not None
 
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -63,37 +84,87 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store values using batched requests, and return the keys of those that are too large."""
-        return self._set_all(data.items(), timeout, version)
+        """Store values using batched requests, and return the keys of those that weren't stored."""
+        return self._set_all(list(data.items()), timeout, version)
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Atomically store a value unless its key exists, and return whether it was stored."""
         name = self._stored_key(key, version)
-        payload = self._pickled(name, value)
-        return payload is not None and self._bucket.add(name, payload, self._ttl(timeout))
+        payload = self._cacheable_payload(key, value, version)
+        with self._outage_policy():
+            return payload is not None and self._bucket.add(name, payload, self._ttl(timeout))
+        return False
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Set a key's timeout, and return whether the key exists."""
         name = self._stored_key(key, version)
-        return self._bucket.replace(name, bytes, self._ttl(timeout)) is not None
+        with self._outage_policy():
+            return self._bucket.replace(name, bytes, self._ttl(timeout)) is not None
+        return False
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        """Atomically add `delta` to a value, keeping its expiry, and return the result."""
-        name = self._stored_key(key, version)
-        new = self._bucket.replace(name, lambda old: pickle.dumps(pickle.loads(old) + delta), None)
-        if new is None:
-            raise ValueError(f"Key '{self.make_key(key, version)}' not found")
-        return pickle.loads(new)
+        """Atomically add `delta` to a value, keeping its expiry, and return the result.
+
+        As with django-redis, the result is None if an outage is ignored.
+        """
+
+        def add_delta(payload: bytes) -> bytes:
+            return _payload_of(_key_of(payload), _value_of(payload) + delta)
+
+        with self._outage_policy():
+            new = self._bucket.replace(self._stored_key(key, version), add_delta, None)
+            if new is None:
+                raise ValueError(f"Key '{self.make_key(key, version)}' not found")
+            return _value_of(new)
+        return None
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key, and return whether it existed."""
-        return self._bucket.delete(self._stored_key(key, version))
+        with self._outage_policy():
+            return self._bucket.delete(self._stored_key(key, version))
+        return False
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Delete keys using batched requests."""
+        names = [self._stored_key(key, version) for key in keys]
+        with self._outage_policy():
+            self._bucket.delete_many(names)
+
+    def delete_pattern(
+        self,
+        pattern: str,
+        version: int | None = None,
+        prefix: str | None = None,
+        itersize: int | None = None,
+    ) -> int:
+        """Delete the keys that match a pattern, like django-redis, and return how many there were.
+
+        Args:
+            pattern: A glob in Redis's syntax, with `*`, `?`, `[a-z]`, `[^a-z]` and backslash
+                escapes. The more characters precede its first wildcard, the fewer keys are listed.
+            version: The version of the keys. Defaults to the cache's `VERSION`.
+            prefix: The prefix of the keys. Defaults to the cache's `KEY_PREFIX`.
+            itersize: The number of keys to delete at a time. Defaults to 1,024.
+        """
+        full_pattern = self.key_func(
+            _fnmatch_pattern_of(pattern),
+            glob.escape(str(self.key_prefix if prefix is None else prefix)),
+            self.version if version is None else version,
+        )
+        batch_size = itersize or limits.KV_BULK_KEYS
+        deleted = 0
+        with self._outage_policy():
+            names = self._candidates(full_pattern)
+            for start in range(0, len(names), batch_size):
+                deleted += self._delete_matches(names[start : start + batch_size], full_pattern)
+        return deleted
 
     def clear(self) -> None:
         """Delete every key in this cache's bucket, whatever its prefix and version."""
-        self._bucket.clear()
+        with self._outage_policy():
+            self._bucket.clear()
 
     # Django's defaults for these methods work key by key, and its `aincr` isn't atomic.
 
@@ -111,36 +182,143 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         """Return the result of `incr`, without blocking the event loop."""
         return await sync_to_async(self.incr)(key, delta, version)
 
-    def _set_all(
-        self, items: Iterable[tuple[Any, Any]], timeout: Any, version: int | None
-    ) -> list[Any]:
-        payloads, too_large = {}, []
-        for key, value in items:
-            name = self._stored_key(key, version)
-            if (payload := self._pickled(name, value)) is not None:
-                payloads[name] = payload
-            else:
-                too_large.append(key)
-                self._bucket.delete(name)  # The previous value is stale now.
-        self._bucket.write_many(payloads, self._ttl(timeout))
-        return too_large
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Call `delete_many` without blocking the event loop."""
+        await sync_to_async(self.delete_many)(keys, version)
 
-    def _pickled(self, name: str, value: Any) -> bytes | None:
-        payload = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+    @contextmanager
+    def _outage_policy(self) -> Iterator[None]:
+        """Skip the rest of the block during an outage, if `IGNORE_EXCEPTIONS` allows it."""
+        try:
+            yield
+        except (UnavailableError, UncertainError) as error:
+            if not self._ignores_outages:
+                raise
+            logger.warning("ignoring an outage of the cache %r: %s", self._bucket.name, error)
+
+    def _read(self, key: Any, version: int | None) -> bytes | None:
+        with self._outage_policy():
+            return self._bucket.read(self._stored_key(key, version))
+        return None
+
+    def _set_all(
+        self, items: list[tuple[Any, Any]], timeout: Any, version: int | None
+    ) -> list[Any]:
+        payloads = {}
+        too_large = []
+        for key, value in items:
+            payload = self._cacheable_payload(key, value, version)
+            payloads[self._stored_key(key, version)] = payload
+            if payload is None:
+                too_large.append(key)
+        with self._outage_policy():
+            self._bucket.write_many(payloads, self._ttl(timeout))
+            return too_large
+        return [key for key, _ in items]
+
+    def _cacheable_payload(self, key: Any, value: Any, version: int | None) -> bytes | None:
+        full_key = self.make_key(key, version)
+        payload = _payload_of(full_key, value)
         if len(payload) <= PAYLOAD_MAX:
             return payload
         logger.warning(
             "not caching %r: its size (%d bytes) exceeds the limit of %d bytes",
-            *(name, len(payload), PAYLOAD_MAX),
+            *(full_key, len(payload), PAYLOAD_MAX),
         )
         return None
 
+    def _candidates(self, pattern: str) -> list[str]:
+        """Return the stored keys that match a pattern, and the hashed ones, which might."""
+        literal_start = re.split(r"[*?[]", pattern)[0]
+        listed = self._bucket.list_keys(literal_start if _is_storable(literal_start) else "")
+        matches = [n for n in listed if not n.startswith(HASHED) and fnmatchcase(n, pattern)]
+        return matches + self._bucket.list_keys(HASHED)
+
+    def _delete_matches(self, names: list[str], pattern: str) -> int:
+        payloads = self._bucket.read_many(names)
+        matches = {name for name in payloads if fnmatchcase(_key_of(payloads[name]), pattern)}
+        # Also delete a value that we can't verify, which a worker with a newer key may accept.
+        self._bucket.delete_many([n for n in names if n in matches or n not in payloads])
+        return len(matches)
+
     def _stored_key(self, key: Any, version: int | None) -> str:
-        """Return the bucket's key. Django only warns about long keys, so they have to work."""
-        name: str = self.make_and_validate_key(key, version)
-        fits = 0 < len(name) <= _KEY_CHARS_MAX and name.isprintable()
-        return name if fits and not name.startswith(HASHED) else hashed(name)
+        full_key: str = self.make_and_validate_key(key, version)
+        return full_key if _is_storable(full_key) else hashed(full_key)
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return inf if timeout is None else float(timeout)
+
+
+def _is_storable(key: str) -> bool:
+    """Return whether a key can be stored as it is, rather than under its hash."""
+    if not key.isprintable() or key.startswith(HASHED):
+        return False
+    return 0 < len(key.encode()) <= limits.KV_KEY_MAX
+
+
+def _payload_of(key: str, value: Any) -> bytes:
+    return json.dumps(key).encode() + b"\n" + pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+
+
+def _key_of(payload: bytes) -> Any:
+    return json.loads(payload[: payload.index(b"\n")])
+
+
+def _value_of(payload: bytes) -> Any:
+    return pickle.loads(payload.partition(b"\n")[2])
+
+
+def _fnmatch_pattern_of(pattern: str) -> str:
+    """Translate Redis's escapes and negated sets, which `fnmatch` writes as `[*]` and `[!a]`."""
+
+    def translate(found: re.Match[str]) -> str:
+        escaped = found[1]
+        return "[!" if escaped is None else glob.escape(escaped)
+
+    return re.sub(r"\\(.)|\[\^", translate, pattern, flags=re.DOTALL)
+
+
+def check_caches(**_: Any) -> list[Any]:
+    """The system check for the entries in `CACHES` that use this backend."""
+    errors = []
+    for alias, entry in conf.settings.CACHES.items():
+        try:
+            backend = import_string(entry.get("BACKEND", ""))
+        except ImportError:
+            continue  # Django reports this.
+        if isinstance(backend, type) and issubclass(backend, MicroosCache):
+            for problem, hint in _problems_of(alias, entry):
+                errors.append(
+                    checks.Error(f"CACHES[{alias!r}]: {problem}", hint, id="microos.E101")
+                )
+    return errors
+
+
+def _problems_of(alias: str, entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield what is wrong with a cache's settings, and the remedy."""
+    try:
+        require_usable_name(entry.get("LOCATION") or _DEFAULT_BUCKET)
+    except ValueError as error:
+        yield f"invalid LOCATION: {error}", f"Remove it to use the bucket {_DEFAULT_BUCKET!r}."
+
+    options = entry.get("OPTIONS", {})
+    for name in options:
+        if name != "IGNORE_EXCEPTIONS":
+            yield (
+                f"unknown option {name!r}",
+                "Remove it. The only option is IGNORE_EXCEPTIONS; the microos settings kv.memory "
+                "and kv.timeout limit the cache's size and its waits.",
+            )
+
+    ignores_outages = options.get("IGNORE_EXCEPTIONS", False)
+    if not isinstance(ignores_outages, bool):
+        yield f"invalid IGNORE_EXCEPTIONS: {ignores_outages!r}", "Use True or False."
+
+    uses_cache = conf.settings.SESSION_ENGINE == "django.contrib.sessions.backends.cache"
+    if ignores_outages and uses_cache and alias == conf.settings.SESSION_CACHE_ALIAS:
+        yield (
+            "the sessions are in a cache with IGNORE_EXCEPTIONS, so an outage would log users out, "
+            "and Django would retry each new session 10,000 times",
+            'Set SESSION_ENGINE = "microos.integrations.django".',
+        )

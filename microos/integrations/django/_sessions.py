@@ -9,7 +9,8 @@ from django import conf
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 from django.utils import timezone
 
-from microos.integrations.django._signed_bucket import SignedBucket, hashed
+from microos.integrations._buckets import hashed
+from microos.integrations.django._signing import signed_bucket
 
 _SESSION_GRACE = 600.0
 """Seconds to retain an expired session, so that a request that loaded it in time can save it."""
@@ -24,6 +25,8 @@ class SessionStore(SessionBase):  # type: ignore[misc]
     simultaneous restart of several machines.
 
     A session is stored under a hash of its key, so reading the bucket isn't enough to hijack it.
+    While the store is unavailable, methods raise `microos.UnavailableError` or
+    `microos.UncertainError`, so that an outage never looks like a logout.
 
     Args:
         session_key: The key from the session cookie. By default, a new session is started.
@@ -37,7 +40,7 @@ class SessionStore(SessionBase):  # type: ignore[misc]
 
     def __init__(self, session_key: str | None = None) -> None:
         super().__init__(session_key)
-        self._bucket = SignedBucket(
+        self._bucket = signed_bucket(
             getattr(conf.settings, "SESSION_MICROOS_BUCKET", "django.sessions"),
             durable=getattr(conf.settings, "SESSION_MICROOS_DURABLE", False),
         )

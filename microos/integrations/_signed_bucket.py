@@ -1,40 +1,33 @@
 """A bucket whose values are authenticated.
 
 Unpickling runs code, and by default every process in the cluster can write to a bucket. Each value
-therefore carries an HMAC, keyed with `SECRET_KEY`, of its bucket, key and content. A value that was
-forged or copied from another key counts as missing.
+therefore carries an HMAC, keyed with the application's secret, of its bucket, key and content. A
+value that was forged or copied from another key counts as missing.
 
-Every write that depends on the stored value is a `Bucket.update`, and so is a deletion, because an
-update may overlook a concurrent unconditional write and would then resurrect a deleted session.
+Every write that depends on the stored value is a `Bucket.update`, and so is `delete`, because an
+update may overlook a concurrent unconditional write and would then resurrect a deleted session. The
+methods for many keys give that up in return for batched requests.
 """
 
 from __future__ import annotations
 
-import asyncio
+import hmac
 import logging
-from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
-from hashlib import sha256
-from hmac import compare_digest
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
-from django import conf
-from django.utils.crypto import salted_hmac
-
 from microos._base import limits
-from microos.integrations._frameworks import process_node
+from microos.integrations._buckets import run_with_node
 
 _T = TypeVar("_T")
 
-_SALT = "microos.integrations.django"
+_SALT = b"microos.integrations"
+"""Keeps these signatures apart from any others that the application makes with its secret."""
 
 _SIGNATURE_BYTES = 32
 
 PAYLOAD_MAX = limits.KV_VALUE_MAX - _SIGNATURE_BYTES - 16
 """The largest payload that fits into a value, allowing for the codec's header."""
-
-HASHED = "sha256:"
 
 _DELETED, _DELETED_TTL = b"", 0.001
 """An update can't remove a key, so it writes this marker, which expires immediately."""
@@ -44,15 +37,25 @@ class _DeclinedError(Exception):
     """Aborts an update, leaving the stored value unchanged."""
 
 
-def hashed(key: str) -> str:
-    return HASHED + sha256(key.encode(errors="surrogatepass")).hexdigest()
-
-
 class SignedBucket:
-    """A bucket of authenticated byte strings. Writing with a TTL of 0 or less deletes the key."""
+    """A bucket of authenticated byte strings. Writing with a TTL of 0 or less deletes the key.
 
-    def __init__(self, name: str, **options: bool) -> None:
-        self._name = name
+    Args:
+        secret_keys: Returns the secret to sign with, followed by any others that are accepted.
+        logger: Receives a warning for each value with a wrong signature.
+        options: Keyword arguments for `Kv.bucket`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        secret_keys: Callable[[], Sequence[str | bytes]],
+        logger: logging.Logger,
+        **options: bool,
+    ) -> None:
+        self.name = name
+        self._secret_keys = secret_keys
+        self._logger = logger
         self._options = options
 
     def read(self, key: str) -> bytes | None:
@@ -63,12 +66,20 @@ class SignedBucket:
         payloads = {key: self._verify(key, value) for key, value in found.items()}
         return {key: payload for key, payload in payloads.items() if payload is not None}
 
-    def write_many(self, payloads: Mapping[str, bytes], ttl: float) -> None:
-        if ttl <= 0:
-            for key in payloads:
-                self.delete(key)
-        elif payloads:
-            values = {key: self._sign(key, payload) for key, payload in payloads.items()}
+    def list_keys(self, prefix: str) -> list[str]:
+        """Return the keys that start with `prefix`, including some that `read` would ignore."""
+        keys: list[str] = self._run(lambda bucket: bucket.list_keys(prefix))
+        return keys
+
+    def write_many(self, payloads: Mapping[str, bytes | None], ttl: float) -> None:
+        """Write keys. A payload of None deletes the key's previous value, which is stale now."""
+        values = {
+            key: self._sign(key, payload)
+            for key, payload in payloads.items()
+            if payload is not None and ttl > 0
+        }
+        self.delete_many(payloads.keys() - values.keys())
+        if values:
             self._run(lambda bucket: bucket.put_many(values, ttl=ttl))
 
     def add(self, key: str, payload: bytes, ttl: float) -> bool:
@@ -90,12 +101,12 @@ class SignedBucket:
 
         return self._apply(key, remove, _DELETED_TTL) is not None
 
-    def clear(self) -> None:
-        def delete_all(bucket: Any) -> None:
-            for key, _ in bucket.scan(b""):
-                bucket.delete(key)
+    def delete_many(self, keys: Collection[str]) -> None:
+        if keys:
+            self._run(lambda bucket: bucket.delete_many(keys))
 
-        self._run(delete_all)
+    def clear(self, prefix: str = "") -> None:
+        self._run(lambda bucket: bucket.delete_many(bucket.list_keys(prefix.encode())))
 
     def _update(
         self, key: str, change: Callable[[bytes | None], bytes | None], ttl: float | None
@@ -120,39 +131,29 @@ class SignedBucket:
         return value[_SIGNATURE_BYTES:]
 
     def _run(self, operation: Callable[[Any], _T]) -> _T:
-        def run() -> _T:
-            # A handle isn't kept, because it wouldn't survive a fork or a restart of the node.
-            return operation(process_node().kv.bucket(self._name, **self._options))
-
-        if asyncio._get_running_loop() is None:
-            return run()
-        # `cache_page` calls the synchronous methods even for an `async def` view. Django's backends
-        # block the event loop in that case, whereas the node's blocking API would raise an error.
-        with ThreadPoolExecutor(1) as executor:
-            return executor.submit(copy_context().run, run).result()
+        return run_with_node(lambda node: operation(node.kv.bucket(self.name, **self._options)))
 
     def _sign(self, key: str, payload: bytes) -> bytes:
-        return self._signature(key, payload, conf.settings.SECRET_KEY) + payload
+        return self._signature(key, payload, self._secret_keys()[0]) + payload
 
     def _verify(self, key: str, value: object) -> bytes | None:
         if value is None or value == _DELETED:
             return None
         if isinstance(value, bytes):
             signature, payload = value[:_SIGNATURE_BYTES], value[_SIGNATURE_BYTES:]
-            for secret in (conf.settings.SECRET_KEY, *conf.settings.SECRET_KEY_FALLBACKS):
-                if compare_digest(signature, self._signature(key, payload, secret)):
+            for secret in self._secret_keys():
+                if hmac.compare_digest(signature, self._signature(key, payload, secret)):
                     return payload
-        logging.getLogger("django.security.SuspiciousOperation").warning(
+        self._logger.warning(
             "bucket %r, key %r: ignoring a value that wasn't signed with this project's SECRET_KEY",
-            self._name,
+            self.name,
             key,
         )
         return None
 
-    def _signature(self, key: str, payload: bytes, secret: str) -> bytes:
+    def _signature(self, key: str, payload: bytes, secret: str | bytes) -> bytes:
+        secret_bytes = secret if isinstance(secret, bytes) else secret.encode()
+        derived_key = hmac.digest(secret_bytes, _SALT, "sha256")
         # Neither a bucket name nor one of our keys can contain a null byte.
-        message = f"{self._name}\0{key}\0".encode() + payload
-        signature: bytes = salted_hmac(
-            "microos.integrations.django", message, secret, algorithm="sha256"
-        ).digest()
-        return signature
+        message = f"{self.name}\0{key}\0".encode() + payload
+        return hmac.digest(derived_key, message, "sha256")

@@ -1,0 +1,19 @@
+"""Signs the values of the cache and the sessions with the project's `SECRET_KEY`."""
+
+from __future__ import annotations
+
+import logging
+
+from django import conf
+
+from microos.integrations._signed_bucket import SignedBucket
+
+_logger = logging.getLogger("django.security.SuspiciousOperation")
+
+
+def signed_bucket(name: str, **options: bool) -> SignedBucket:
+    return SignedBucket(name, _secret_keys, _logger, **options)
+
+
+def _secret_keys() -> list[str | bytes]:
+    return [conf.settings.SECRET_KEY, *conf.settings.SECRET_KEY_FALLBACKS]
