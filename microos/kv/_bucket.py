@@ -343,7 +343,7 @@ class Bucket(Handle, Generic[T]):
         """Return the keys in byte order, without reading their values.
 
         The list includes every key that exists throughout the call. Unlike `scan`, it may also
-        include a key whose deletion hasn't reached all of its replicas yet.
+        include a key that has only just expired or been deleted.
 
         Args:
             prefix: Return only the keys that start with this prefix. Defaults to all keys. Keys are

@@ -32,8 +32,9 @@ import microos
 from microos import aio, blocking
 from microos._execution.current_node import using_node
 from microos.integrations.django import MicroosCache, SessionStore
-from microos.integrations.django._middleware import NodeMiddleware
 from microos.integrations.django._cache import check_caches
+from microos.integrations.django._middleware import NodeMiddleware
+from microos.integrations.django._sessions import check_sessions
 from tests.integrations.django_project import configure_django
 from tests.proc.processes import TIMEOUT, eventually
 from tests.servers.caches import private
@@ -292,6 +293,12 @@ def test_the_system_check_reports_wrong_cache_settings(entry: dict[str, Any], pr
     assert error.msg.startswith("CACHES['wrong']")
     assert problem in str(error)
     assert "secret" not in str(error)
+
+
+def test_the_system_check_reports_a_wrong_session_bucket() -> None:
+    assert check_sessions() == []
+    with override_settings(SESSION_MICROOS_BUCKET="microos.sessions"):
+        assert "reserved" in str(*check_sessions())
 
 
 session_calls = st.one_of(

@@ -5,11 +5,11 @@ from django.shortcuts import redirect, render
 from django.views.decorators.cache import cache_page
 from limits import parse
 from limits.strategies import MovingWindowRateLimiter
-from microos.integrations.limits import MicroosStorage
 
 from guestbook.models import Entry
 from guestbook.tasks import publish
 from microos.integrations.django import enqueue_on_commit
+from microos.integrations.limits import MicroosStorage
 
 limiter = MovingWindowRateLimiter(MicroosStorage())
 

@@ -12,13 +12,15 @@ from django.utils.module_loading import import_string
 from microos._execution.current_node import lazy_nodes
 from microos.errors import SettingsError
 from microos.integrations.django import _project
+from microos.integrations.django._cache import check_caches
 from microos.integrations.django._node import all_services, project_node
+from microos.integrations.django._sessions import check_sessions
 
 TAG = "microos"
 
 
 def register_checks() -> None:
-    for check in (check_settings, check_services, check_backends):
+    for check in (check_settings, check_services, check_backends, check_caches, check_sessions):
         checks.register(check, TAG)
     checks.register(check_storage, TAG, deploy=True)
 

@@ -7,9 +7,10 @@ from typing import Any
 
 from django import conf
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
+from django.core import checks
 from django.utils import timezone
 
-from microos.integrations._buckets import hashed
+from microos.integrations._buckets import hashed, require_usable_name
 from microos.integrations.django._signing import signed_bucket
 
 _SESSION_GRACE = 600.0
@@ -41,7 +42,7 @@ class SessionStore(SessionBase):  # type: ignore[misc]
     def __init__(self, session_key: str | None = None) -> None:
         super().__init__(session_key)
         self._bucket = signed_bucket(
-            getattr(conf.settings, "SESSION_MICROOS_BUCKET", "django.sessions"),
+            _bucket_name(),
             durable=getattr(conf.settings, "SESSION_MICROOS_DURABLE", False),
         )
 
@@ -96,3 +97,16 @@ class SessionStore(SessionBase):  # type: ignore[misc]
             return None
         expires, _, data = payload.decode().partition(" ")
         return data if float(expires) > timezone.now().timestamp() else None
+
+
+def _bucket_name() -> Any:
+    return getattr(conf.settings, "SESSION_MICROOS_BUCKET", "django.sessions")
+
+
+def check_sessions(**_: Any) -> list[Any]:
+    """The system check for the name of the sessions' bucket."""
+    try:
+        require_usable_name(_bucket_name())
+    except ValueError as error:
+        return [checks.Error(f"SESSION_MICROOS_BUCKET: {error}", id="microos.E102")]
+    return []
