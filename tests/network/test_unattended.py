@@ -160,7 +160,9 @@ class Customers:
         failed = [each for each in failed if not each.has_succeeded]
         outage = max([injected, *(each.started for each in failed)]) - injected
         print(f"{fault}: {len(failed)} orders failed, the last one {outage:.1f} s later")
-        assert outage < RECOVERY_MAX
+        # The bound needs both cores, hence `alone`: a leader that is short of CPU deliberately
+        # waits up to four times as long before it replaces a dead node (`ring/planner.py`).
+        assert outage < RECOVERY_MAX, f"{fault}, at a load average of {os.getloadavg()[0]:.0f}"
 
     def stop(self) -> None:
         self._process.communicate()

@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import httpx
 import pytest
 
 from microos._admin.client import ControlClient
+from microos._cluster.workers.siblings import live_workers
 from tests.proc.processes import TIMEOUT, eventually
 from tests.proc.test_workers import Machine, is_running
 
@@ -141,8 +143,27 @@ class Site(Machine):
     def pids(self) -> set[int]:
         return set(filter(is_running, (int(path.stem) for path in self.path.glob("*.worker"))))
 
-    def probe(self, name: str) -> tuple[int, str]:
-        response = self._send("GET", f"{self._prefix}/health/{name}", {})
+    @contextmanager
+    def holding_back_a_start(self) -> Iterator[None]:
+        """Keep the next node in its lifespan hook, so that a probe can't miss its start."""
+        (self.path / "go").unlink(missing_ok=True)
+        self.touch("slow-start")
+        yield
+        eventually(lambda: not (self.path / "slow-start").exists(), "a node starts")
+        self.touch("go")
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keep the workers from creating files in a directory that is being deleted."""
+        pids = self.pids()
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        yield
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+    def probe(self, name: str, timeout: float = TIMEOUT) -> tuple[int, str]:
+        response = self._send("GET", f"{self._prefix}/health/{name}", {}, timeout)
         return (0, "") if response is None else (response.status_code, response.json()["reason"])
 
     def visit(self) -> int:
@@ -152,7 +173,10 @@ class Site(Machine):
 
     def wait_ready(self, workers: int) -> None:
         def is_ready() -> bool:
-            return len(self.pids()) == workers and self.probe("ready") == (200, "")
+            # The probe knows nothing of a worker whose node hasn't registered yet.
+            pids = self.pids()
+            registered = {each.pid for each in live_workers(self.path / "data")}
+            return len(pids) == workers and pids <= registered and self.probe("ready") == (200, "")
 
         eventually(is_ready, f"{workers} workers are ready", timeout=3 * TIMEOUT)
 
@@ -160,10 +184,12 @@ class Site(Machine):
         with ControlClient(str(self.path / "data"), cluster="local", timeout=TIMEOUT) as client:
             return client.call(operation)
 
-    def _send(self, method: str, path: str, headers: dict[str, str]) -> httpx.Response | None:
+    def _send(
+        self, method: str, path: str, headers: dict[str, str], timeout: float = TIMEOUT
+    ) -> httpx.Response | None:
         url = f"http://127.0.0.1:{self.port}{path}"
         try:
-            return httpx.request(method, url, headers=headers, timeout=TIMEOUT, verify=False)
+            return httpx.request(method, url, headers=headers, timeout=timeout, verify=False)
         except httpx.TransportError:
             return None
 
@@ -197,10 +223,12 @@ def test_a_site_recovers_from_disk_errors_and_from_the_end_of_its_node(
     site.wait_ready(2)
     assert site.pids() == workers
 
-    site.touch("crash")
-    site.visit()
-    eventually(lambda: "node.failed" in site.log, "the crash is reported")
-    eventually(lambda: site.probe("ready")[0] == 503, "the machine isn't ready")
+    with site.holding_back_a_start():
+        site.touch("crash")
+        site.visit()
+        eventually(lambda: "node.failed" in site.log, "the crash is reported")
+        # A WSGI worker doesn't respond while it is opening its node, so try the other one.
+        eventually(lambda: site.probe("ready", timeout=2.0)[0] == 503, "the machine isn't ready")
     site.wait_ready(2)
     assert eventually(site.visit, "the site works again") > 4
 
@@ -216,7 +244,7 @@ def test_a_worker_that_is_replaced_on_a_failing_disk_does_not_stop_the_server(si
     eventually(lambda: site.pids() - old, "a new worker starts")
     workers = site.pids()
     assert site.probe("ready")[0] == 503
-    assert "node.takeover_failed" in site.log
+    eventually(lambda: "node.takeover_failed" in site.log, "the takeover fails")
 
     (site.path / "fail-always").unlink()
     site.wait_ready(2)
@@ -228,7 +256,8 @@ def test_a_server_without_workers_exits_with_an_error_once_its_log_is_gone(site:
     server = site.open("FastAPI", "")
     site.wait_ready(1)
 
-    shutil.rmtree(site.path / "data")
+    with site.paused():
+        shutil.rmtree(site.path / "data")
     site.visit()
 
     assert server.wait(2 * TIMEOUT) == 1
@@ -244,7 +273,8 @@ def test_all_workers_start_over_together_once_their_directory_is_gone(
     site.wait_ready(2)
     assert [site.visit() for _ in range(3)] == [1, 2, 3]
 
-    lose(site.path / "data")
+    with site.paused():
+        lose(site.path / "data")
 
     eventually(lambda: site.log.count("node.failed") == 2, "both workers notice")
     site.wait_ready(2)
@@ -300,17 +330,17 @@ def test_the_only_worker_is_replaced_while_it_finishes_a_task(site: Site, cause:
 
 
 def test_the_probes_of_microos_run_describe_all_workers(site: Site) -> None:
-    site.touch("slow-start")
-    site.open("microos run", "--workers 2")
+    with site.holding_back_a_start():
+        site.open("microos run", "--workers 2")
 
-    eventually(lambda: site.probe("serving") == (200, ""), "one worker serves")
-    assert site.probe("ready")[0] == 503
-    site.touch("go")
+        eventually(lambda: site.probe("serving") == (200, ""), "one worker serves")
+        assert site.probe("ready")[0] == 503
     site.wait_ready(2)
 
     for pid in site.pids():
-        os.kill(pid, signal.SIGKILL)
-        eventually(lambda: site.probe("ready")[0] == 503, "the others report it")
+        with site.holding_back_a_start():
+            os.kill(pid, signal.SIGKILL)
+            eventually(lambda: site.probe("ready")[0] == 503, "the others report it")
         site.wait_ready(2)
 
 
