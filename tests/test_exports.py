@@ -279,7 +279,7 @@ def test_a_name_that_needs_an_extra_fails_when_it_is_called() -> None:
         "    try: globals()[name]()\n"
         "    except ImportError as error: assert f'the `{extra}` extra' in str(error), error\n"
         "    else: raise AssertionError(name)\n"
-        "for name in ('django', 'fastapi', 'flask'):\n"
+        "for name in ('channels', 'django', 'fastapi', 'flask'):\n"
         "    try: __import__(f'microos.integrations.{name}')\n"
         "    except ImportError as error: assert f'the `{name}` extra' in str(error), error\n"
         "    else: raise AssertionError(name)"

@@ -30,6 +30,17 @@ def has_reached_request_limit() -> bool:
     return False
 
 
+def is_uvicorn() -> bool:
+    """Return whether uvicorn serves this process's requests, on its own or under gunicorn."""
+    return hasattr(_signal_receiver(), "server_state")
+
+
+def has_stopped_listening() -> bool:
+    """Return whether uvicorn is shutting down, and only waits for the responses in progress."""
+    listeners = getattr(_signal_receiver(), "servers", ())
+    return bool(listeners) and not any(listener.is_serving() for listener in listeners)
+
+
 @contextmanager
 def replacement_running() -> Iterator[None]:
     """If this is gunicorn's only worker and it is exiting, have the next one start right away.

@@ -54,7 +54,10 @@ PUBLIC_MODULES = (
 
 INTEGRATIONS = tuple(
     f"microos.integrations.{name}"
-    for name in ("cachelib", "django", "fastapi", "flask", "gunicorn", "limits", "starlette")
+    for name in (
+        *("cachelib", "channels", "django", "fastapi"),
+        *("flask", "gunicorn", "limits", "starlette"),
+    )
 )
 """Public modules that load a web framework or the node as soon as they are imported."""
 

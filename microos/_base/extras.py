@@ -11,6 +11,7 @@ REQUIREMENTS = {
     "auth": ["joserfc>=1", "zxcvbn>=4.5"],
     "cachelib": ["cachelib>=0.13"],
     "cassandra": ["cassandra-driver>=3.29.2"],
+    "channels": ["channels>=4.2.2"],
     "cli": ["click>=8.1", "rich>=14"],
     "cron": ["cronsim>=2.7", "tzdata>=2024.1"],
     "dev": ["watchfiles>=1", "werkzeug>=3"],

@@ -321,7 +321,7 @@ class SubscriptionDirectory:
         """The tasks that wait for peers, by subscription, so an acknowledgment wakes no others."""
         self._is_counting_silence = False
         self._first_messages = trio.lowlevel.ParkingLot()
-        """The tasks in `wait_informed`."""
+        """The tasks in `wait_informed` and `wait_introduced`."""
         self._is_subscriber = False
         self._is_informed = False
         self._has_joined = False
@@ -403,6 +403,22 @@ class SubscriptionDirectory:
     def was_informed(self) -> bool:
         """Whether `is_informed` has returned True. Any thread may read this."""
         return self._is_informed
+
+    def is_introduced(self) -> bool:
+        """Return whether a live introducer has told this process of its peers.
+
+        Otherwise there may be publishers and subscribers that it will never hear of.
+        """
+        self._start()
+        if self._kernel.log.is_local:
+            return True
+        return any(peer.is_live and peer.has_introduced for peer in self._peers.values())
+
+    async def wait_introduced(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for `is_introduced`."""
+        with self._clock.timeout_at(self._clock.now() + timeout):
+            while not self.is_introduced():
+                await self._first_messages.park()
 
     async def wait_informed(self, timeout: float = inf) -> None:
         """Wait up to `WAIT_MAX` for the subscriptions that exist in the cluster."""

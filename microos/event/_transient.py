@@ -8,6 +8,7 @@ accepts or rejects it for each of them separately, so that each group can fail o
 
 Batching works like Nagle's algorithm. A message is sent immediately if the destination node has
 acknowledged all earlier messages. Otherwise, the message is buffered and sent in the next batch.
+Batches arrive in the order in which they were sent (see `ORDERED` in `rpc/lanes.py`).
 
 Authorization is enforced at both ends. The receiver identifies the sending service from the
 connection and drops any message that the service isn't allowed to publish.
@@ -25,7 +26,7 @@ subscription receive no messages.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import Annotated, Any, Generic, NamedTuple, Self, TypeVar
@@ -159,6 +160,13 @@ class MessageSubscriber(NamedTuple):
     """The topics on which the handler accepts transient messages."""
 
 
+class _MessageListener(NamedTuple):
+    """A subscription from `MessageBus.listen`."""
+
+    topic: str
+    receive: Callable[[bytes], None]
+
+
 _Fallbacks = Sequence[SubscriptionTarget]
 """The other subscribers in a group, to which a delivery can fail over."""
 
@@ -211,6 +219,7 @@ class MessageBus:
         self._subscribers = subscribers
         self._readers: dict[str, _MessageInbox] = {}
         """The inboxes of open `MessageReader`s, by subscription name."""
+        self._listeners: dict[str, _MessageListener] = {}
         self._numbers = count(1)
         self._running: Counter[str] = Counter()
         """The number of messages that each subscriber is handling."""
@@ -313,6 +322,24 @@ class MessageBus:
     def may_have_subscribers(self, topic: str) -> bool:
         """Return False if `forward_event` is known to be pointless. Thread-safe."""
         return self._directory.cache.get(topic) != ()
+
+    def count_receivers(self, topic: str) -> int:
+        """Return the number of live subscribers and groups that this node knows for a topic."""
+        return len(self._directory.receivers(topic))
+
+    async def require_cluster(self, action: str, timeout: float) -> None:
+        """Wait until this node can find every publisher and subscriber, which needs no quorum.
+
+        Raises:
+            UnavailableError: If no member that holds the log responds within `timeout` seconds.
+        """
+        if not self._directory.is_introduced():
+            await self._directory.wait_introduced(timeout)
+        if not self._directory.is_introduced():
+            raise UnavailableError(
+                f"cannot {action}: no member of the cluster has responded within {timeout:g} s; "
+                "check that the workers or daemons are running, for example with `microos doctor`"
+            )
 
     def _has_room(self, node_id: NodeId) -> bool:
         """Return whether a node is below its limit of unacknowledged messages."""
@@ -546,6 +573,13 @@ class MessageBus:
             return True
         # Check the topic, because the subscription name may have been reused since the node
         # restarted, and because a publisher is authorized only for the topic that it names.
+        listener = self._listeners.get(name)
+        if listener is not None and listener.topic == envelope.topic:
+            try:
+                listener.receive(bytes(envelope.value))
+            except RemoteProtocolError as error:
+                self.failed(envelope, str(error))
+            return True
         if reader is not None and reader.matches(envelope.topic):
             has_room = reader.put(envelope)
         elif subscriber is None or not any(
@@ -656,9 +690,31 @@ class MessageBus:
         self._directory.add(subscription)
         self._readers[subscription.name] = reader
 
-    async def wait_known(self, reader: _MessageInbox) -> None:
-        """Wait, for a bounded time, until the live publishers know an inbox's subscription."""
-        await self._directory.wait_known(reader.subscription.name)
+    def listen(self, topic: str, receive: Callable[[bytes], None], group: str = "") -> str:
+        """Subscribe a callback to a topic, and return the subscription's name.
+
+        Unlike readers, which have a queue each, callbacks see a publisher's messages in order even
+        across topics. They run in the node's thread, and may raise only `RemoteProtocolError`, for
+        a message that they can't decode.
+
+        Raises:
+            UnauthorizedError, LimitError: As for `begin`.
+        """
+        subscription = Subscription(f"{READER_PREFIX}{next(self._numbers)}", (topic,), group)
+        require_read(self.access, subscription.patterns)
+        self._directory.require_room(subscription)
+        self._directory.add(subscription)
+        self._listeners[subscription.name] = _MessageListener(topic, receive)
+        return subscription.name
+
+    def stop_listening(self, name: str) -> None:
+        """Withdraw a subscription from `listen`."""
+        del self._listeners[name]
+        self._directory.remove(name)
+
+    async def wait_known(self, name: str) -> None:
+        """Wait, for a bounded time, until the live publishers know a subscription."""
+        await self._directory.wait_known(name)
 
     async def wait_handlers_known(self) -> None:
         """Like `wait_known`, for the handlers of the services that this node announces."""
@@ -739,6 +795,7 @@ class _MessageInbox:
         self.waiting_bytes = 0
         self.changed = trio.lowlevel.ParkingLot()
         self.has_ended = False
+        self.dropped = 0
 
     def matches(self, topic: str) -> bool:
         """Return whether the subscription matches `topic`."""
@@ -751,6 +808,7 @@ class _MessageInbox:
             len(self.waiting) >= limits.MESSAGES_WAITING
             or self.waiting_bytes + size > limits.MESSAGES_WAITING_BYTES
         ):
+            self.dropped += 1
             return False
         self.waiting.append(envelope)
         self.waiting_bytes += size
@@ -787,6 +845,11 @@ class MessageReader(ClosableIterator[Message[T]]):
         self._access = messages.access
         self._codec = codec_of(type, f"subscription to {subscription.patterns[0]!r}")
 
+    @property
+    def dropped(self) -> int:
+        """The number of messages that this reader has missed because its buffer was full."""
+        return self._inbox.dropped
+
     async def _acquire(self) -> Release:
         self._messages.begin(self._inbox)
         return partial(self._messages.end, self._inbox)
@@ -794,7 +857,7 @@ class MessageReader(ClosableIterator[Message[T]]):
     async def __aenter__(self) -> Self:
         await super().__aenter__()
         try:
-            await self._messages.wait_known(self._inbox)
+            await self._messages.wait_known(self._inbox.subscription.name)
         except BaseException:
             self._close()  # The block was never entered, so nothing else would close the reader.
             raise

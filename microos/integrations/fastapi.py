@@ -1,4 +1,4 @@
-"""The FastAPI integration: `install`, and dependencies that provide the node."""
+"""The FastAPI integration: `install`, `relay`, and dependencies that provide the node."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from microos._node.node import Node, current_node
 try:
     from fastapi import Depends
 
-    from microos.integrations.starlette import install
+    from microos.integrations.starlette import install, relay
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "fastapi")) from error
 
-__all__ = ["BlockingNodeDep", "NodeDep", "get_node", "install"]
+__all__ = ["BlockingNodeDep", "NodeDep", "get_node", "install", "relay"]
 __dir__ = dir_of_exports(globals())
 
 

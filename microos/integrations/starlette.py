@@ -40,10 +40,12 @@ try:
     from starlette.responses import Response
     from starlette.routing import Router
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+    from microos.integrations._push import EventStreamMiddleware, relay
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "http")) from error
 
-__all__ = ["install"]
+__all__ = ["install", "relay"]
 __dir__ = dir_of_exports(globals())
 
 _PROBE_THREADS = 4
@@ -58,7 +60,8 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
     between, it is available as `microos.current_node()` and as `app.state.microos`. Requests are
     traced, and microos errors that the application doesn't handle become HTTP error responses.
     The health probes are served under `/microos/health/`. If the node fails, the worker exits, so
-    that the server or the process manager replaces it.
+    that the server or the process manager replaces it. When uvicorn shuts down, the server-sent
+    event streams of GET requests are ended, so that their clients reconnect to another worker.
 
     Args:
         app: The application, which must not have started yet.
@@ -102,6 +105,7 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
         if all(each.cls is not AsgiTracingMiddleware for each in app.user_middleware):  # type: ignore[comparison-overlap]
             app.user_middleware.insert(0, Middleware(AsgiTracingMiddleware))
         app.user_middleware.insert(0, Middleware(_CurrentNodeMiddleware, owner=app))
+        app.user_middleware.insert(0, Middleware(EventStreamMiddleware))
         # An application that mounts `create_app` there has chosen to serve the detailed probes.
         if all(getattr(route, "path", "") != "/microos" for route in app.routes):
             app.user_middleware.insert(0, Middleware(_ProbeMiddleware, owner=app))

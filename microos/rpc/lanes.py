@@ -48,6 +48,9 @@ TRANSFERS = (ITEMS_PREFIX, "microos.kv.repair", "microos.members")
 Their callers would only request the same data again, which could never succeed on a slow link.
 """
 
+ORDERED = "microos.messages"
+"""The endpoint at which calls arrive in order, because a small one never overtakes a large one."""
+
 
 class CallLane:
     """The flow-control state for one class of calls on a connection, in both directions."""
@@ -119,7 +122,9 @@ class OutgoingMessage:
         # Large bodies use a separate queue to avoid head-of-line blocking. All application lanes
         # share that queue, which limits the number of partially received bodies that the peer must
         # buffer.
-        self.queue: CallLane | str = lane.endpoint if len(body) > limits.RPC_CHUNK else lane
+        is_large = len(body) > limits.RPC_CHUNK
+        is_ordered = lane.endpoint == ORDERED and isinstance(header, CallFrame)
+        self.queue: CallLane | str = lane.endpoint if is_large or is_ordered else lane
 
 
 class SendQueue:

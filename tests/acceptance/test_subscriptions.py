@@ -541,3 +541,16 @@ def test_a_name_that_is_added_again_survives_a_long_backlog_of_removals() -> Non
         known |= {subscription.name for subscription in added}
 
     assert known == {"s0"}
+
+
+def test_small_messages_do_not_overtake_large_ones() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        sizes = [900_000, 10, 10, 200_000, 10, 70_000, 10] * 4
+        async with cluster[0].subscribe("feed", type=tuple[int, bytes]) as messages:
+            for number, size in enumerate(sizes):
+                await cluster[1].publish("feed", (number, bytes(size)))
+            received = [(await anext(messages)).value[0] for _ in sizes]
+        assert received == list(range(len(sizes)))
+
+    run_cluster(scenario, 2)

@@ -233,6 +233,18 @@ def check_fastapi(node: Node) -> None:
         assert client.get("/").json() == 42
 
 
+def check_channels(node: Node) -> None:
+    from asgiref.sync import async_to_sync
+
+    from microos.integrations.channels import MicroosChannelLayer
+
+    layer = MicroosChannelLayer()
+    channel = async_to_sync(layer.new_channel)()
+    async_to_sync(layer.group_add)("room", channel)
+    async_to_sync(layer.group_send)("room", {"type": "hello"})
+    assert async_to_sync(layer.receive)(channel) == {"type": "hello"}
+
+
 def check_flask(node: Node) -> None:
     from flask import Flask
 

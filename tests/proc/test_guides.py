@@ -92,7 +92,7 @@ class Folder:
 
     def __init__(self, path: Path, node: str) -> None:
         self._path = path
-        self._port = str(free_port())
+        self.port = str(free_port())
         self.environment = {
             **os.environ,
             **environment_with().variables,
@@ -107,7 +107,7 @@ class Folder:
 
     def write(self, files: dict[str, str]) -> None:
         for name, code in files.items():
-            (self._path / name).write_text(code.replace("port=8000", f"port={self._port}"))
+            (self._path / name).write_text(code.replace("port=8000", f"port={self.port}"))
 
     def start(self, command: str) -> subprocess.Popen[bytes]:
         """Start a command in the background."""
@@ -128,13 +128,13 @@ class Folder:
         """Start one of the guide's web servers on a free port."""
         option = "--bind 127.0.0.1:" if command.startswith("gunicorn") else "--port "
         return self.start(
-            command if command.startswith("python") else f"{command} {option}{self._port}"
+            command if command.startswith("python") else f"{command} {option}{self.port}"
         )
 
     def run(self, command: str, timeout: float = TIMEOUT) -> str:
         """Run a command and return its output."""
         result = subprocess.run(
-            ["bash", "-c", command.replace(":8000", f":{self._port}")],
+            ["bash", "-c", command.replace(":8000", f":{self.port}")],
             cwd=self._path,
             env=self.environment,
             capture_output=True,

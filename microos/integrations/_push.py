@@ -1,0 +1,166 @@
+"""Connections over which an ASGI application pushes data: WebSockets and server-sent events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import anyio
+from starlette import status
+from starlette.datastructures import Headers
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
+
+from microos._base import app_server
+from microos._values import codec_of
+
+if TYPE_CHECKING:
+    from microos.event import MessageReader
+
+_SHUTDOWN_POLL_INTERVAL = 0.25
+"""Seconds between the checks of whether the server is shutting down, while streams are open."""
+
+
+async def relay(
+    websocket: WebSocket,
+    subscription: MessageReader[Any],
+    on_receive: Callable[[Any], Awaitable[object]] | None = None,
+) -> None:
+    """Send a subscription's messages to a WebSocket, and return when the connection has closed.
+
+    The connection is accepted once the subscription is in effect, unless you have already accepted
+    it. Strings are sent as text, bytes as binary messages, and all other values as JSON. A client
+    that falls so far behind that the subscription drops a message is disconnected with code 1013
+    (try again later). Cancelling the call ends the subscription.
+
+    Args:
+        websocket: The connection, which nothing else may receive from during the call.
+        subscription: The result of `node.subscribe`, which must not have been entered.
+        on_receive: An async function that is called with the `str` or `bytes` of each message from
+            the client, one at a time. By default, those messages are ignored.
+
+    Raises:
+        Exception: Whatever `on_receive` raises, and the errors of `Node.subscribe`.
+
+    Example:
+        >>> from fastapi import FastAPI, WebSocket
+        >>> from microos.integrations.fastapi import relay
+        >>> app = FastAPI()
+        >>> @app.websocket("/prices")
+        ... async def prices(websocket: WebSocket) -> None:
+        ...     await relay(websocket, microos.current_node().subscribe("price.*"))
+    """
+    async with subscription as messages:
+        if websocket.application_state is WebSocketState.CONNECTING:
+            await websocket.accept()
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(_send_all, websocket, messages)
+                # Only receiving reveals that an idle client has gone, or that the server stops.
+                await _receive_all(websocket, on_receive)
+                tasks.cancel_scope.cancel()
+        except ExceptionGroup as group:
+            if len(group.exceptions) > 1:
+                raise
+            [error] = group.exceptions
+        else:
+            return
+        raise error  # Exception handlers, as for `WebSocketException`, don't look into groups.
+
+
+async def _send_all(websocket: WebSocket, messages: MessageReader[Any]) -> None:
+    with suppress(WebSocketDisconnect):
+        async for message in messages:
+            if websocket.application_state is not WebSocketState.CONNECTED:
+                return  # `on_receive` has closed the connection.
+            if messages.dropped:
+                await websocket.close(status.WS_1013_TRY_AGAIN_LATER, "too far behind")
+                return
+            value = message.value
+            if isinstance(value, bytes):
+                await websocket.send_bytes(value)
+            elif isinstance(value, str):
+                await websocket.send_text(value)
+            else:
+                where = f"cannot relay a message on {message.topic!r}"
+                await websocket.send_text(codec_of(Any, where).render(value, where).decode())
+
+
+async def _receive_all(
+    websocket: WebSocket, on_receive: Callable[[Any], Awaitable[object]] | None
+) -> None:
+    with suppress(WebSocketDisconnect):  # `on_receive` may respond to a client that has gone.
+        while (received := await websocket.receive())["type"] != "websocket.disconnect":
+            if on_receive is not None:
+                text = received.get("text")
+                await on_receive(received["bytes"] if text is None else text)
+
+
+class EventStreamMiddleware:
+    """Ends the streams of server-sent events when uvicorn shuts down.
+
+    uvicorn waits for every response before it ends the lifespan, so a single open browser tab would
+    keep the worker from stopping. Completing the response looks like a disconnect to the
+    application, and makes the browser reconnect to another worker. Browsers use only GET for that.
+    Other requests are left to finish, because nobody would resume them.
+    """
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+        self._streams: set[_EventStream] = set()
+        self._watcher: asyncio.Task[None] | None = None
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http" or scope["method"] != "GET":
+            return await self._app(scope, receive, send)
+        stream = _EventStream(send)
+
+        async def send_and_note(message: Message) -> None:
+            await stream.send(message)
+            if _starts_event_stream(message) and app_server.is_uvicorn():
+                self._streams.add(stream)
+                if self._watcher is None or self._watcher.done():
+                    self._watcher = asyncio.create_task(self._watch())
+
+        try:
+            await self._app(scope, receive, send_and_note)
+        finally:
+            self._streams.discard(stream)
+
+    async def _watch(self) -> None:
+        while self._streams:
+            await asyncio.sleep(_SHUTDOWN_POLL_INTERVAL)
+            if app_server.has_stopped_listening():
+                for stream in self._streams:
+                    stream.end()
+
+
+class _EventStream:
+    """A response that either the application or the middleware may complete."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self._is_complete = False
+        self._ending: asyncio.Future[None] | None = None
+
+    async def send(self, message: Message) -> None:
+        if self._ending is not None:
+            return
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            self._is_complete = True
+        await self._send(message)
+
+    def end(self) -> None:
+        """Complete the response in the background, because a slow client can block that."""
+        if not self._is_complete:
+            self._is_complete = True
+            self._ending = asyncio.ensure_future(self._send({"type": "http.response.body"}))
+
+
+def _starts_event_stream(message: Message) -> bool:
+    if message["type"] != "http.response.start":
+        return False
+    headers = Headers(raw=list(message.get("headers", ())))
+    return headers.get("content-type", "").startswith("text/event-stream")

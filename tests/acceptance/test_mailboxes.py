@@ -1,0 +1,118 @@
+"""The mailboxes behind the Channels layer, under faults and in virtual time."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+import trio
+
+from microos import Node
+from microos._node.internals import features_of
+from microos._node.mailboxes import Mailboxes, MailboxOptions
+from microos.errors import UnavailableError, UncertainError
+from tests.acceptance.test_subscriptions import ready_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+OPTIONS = MailboxOptions("test", expiry=6, group_expiry=20, timeout=5, capacity_of=lambda name: 3)
+
+
+def mailboxes(node: Node) -> Mailboxes:
+    return Mailboxes(features_of(node), OPTIONS)
+
+
+async def read(boxes: Mailboxes, name: str) -> list[bytes]:
+    """Return the messages that arrive until a mailbox has been empty for a second."""
+    messages = []
+    while True:
+        with trio.move_on_after(1) as scope:
+            while (message := boxes.take(name)) is None:
+                await boxes.wait(name)
+            messages.append(message)
+        if scope.cancelled_caught:
+            return messages
+
+
+def holds_nothing(boxes: Mailboxes) -> bool:
+    return not (boxes._mailboxes or boxes._memberships or boxes._readers or boxes._replies)
+
+
+def test_what_nobody_reads_or_discards_expires_and_is_freed(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        owner = mailboxes(cluster[0])
+        sender = mailboxes(cluster[1])
+        abandoned = await owner.create("a")
+        renewed = await owner.create("b")
+        for name in (abandoned, renewed):
+            await owner.add("room", name)
+
+        for name in (renewed, "shared"):
+            await sender.send(name, b"old")
+        await trio.sleep(4)
+        await sender.send("shared", b"new")
+        for _ in range(50):
+            await sender.send_to_group("room", b"new")
+        await trio.sleep(2.5)
+        assert await read(owner, renewed) == [b"new"] * 2
+        assert await read(owner, "shared") == [b"new"]
+
+        await owner.add("room", renewed)
+        await trio.sleep(15)
+        await sender.send_to_group("room", b"late")
+        assert await read(owner, renewed) == [b"late"]
+        assert await read(owner, abandoned) == []
+
+        await trio.sleep(15)
+        assert holds_nothing(owner) and holds_nothing(sender)
+        assert await cluster[1].publish("channels.test.group.room", None) == 0
+
+    with caplog.at_level(logging.INFO, "microos.channels"):
+        run_cluster(scenario, 2)
+
+    # Fifty messages overflowed two mailboxes, each of which is reported once.
+    assert sum("over capacity" in line for line in caplog.messages) == 2
+    assert any("before they expired" in line for line in caplog.messages)
+
+
+def test_a_lost_process_delays_no_group_and_an_outage_raises() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        sender = mailboxes(await ready_client(cluster, 1))
+        victim = mailboxes(await ready_client(cluster, 2))
+        own = await sender.create("a")
+        lost = await victim.create("b")
+        for name in (own, lost):
+            await sender.add("room", name)
+
+        cluster.crash(2)
+        started = cluster.now
+        await sender.send_to_group("room", b"first")
+        assert cluster.now - started < 0.1
+        try:
+            await sender.send(lost, b"unheard")
+        except UncertainError:
+            await trio.sleep(30)
+        assert cluster.now - started < 30.1 + 2 * OPTIONS.timeout
+        assert await sender.send(lost, b"unheard")
+
+        cluster.crash(0)
+        await trio.sleep(30)
+        for attempt in (sender.send_to_group("room", b"never"), sender.add("other", own)):
+            started = cluster.now
+            with pytest.raises(UnavailableError, match="no member of the cluster"):
+                await attempt
+            assert cluster.now - started == pytest.approx(OPTIONS.timeout, abs=0.1)
+        await sender.discard("other", own)  # A consumer can still clean up.
+
+        cluster.start(0)
+        await trio.sleep(30)
+        await sender.add("room", own)
+        await sender.send_to_group("room", b"second")
+        assert await read(sender, own) == [b"second"]
+
+    run_cluster(scenario, 3, first=1, seeds=1)
