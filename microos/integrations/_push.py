@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import anyio
 from starlette import status
@@ -15,9 +15,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
 from microos._base import app_server
 from microos._values import codec_of
-
-if TYPE_CHECKING:
-    from microos.event import MessageReader
+from microos.event import MessageReader
 
 _SHUTDOWN_POLL_INTERVAL = 0.25
 """Seconds between the checks of whether the server is shutting down, while streams are open."""

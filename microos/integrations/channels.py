@@ -66,8 +66,11 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     """
 
     extensions = ["groups", "flush"]  # noqa: RUF012  # The specification asks for a list.
+    """The optional parts of the specification that this layer implements."""
     ChannelFull = exceptions.ChannelFull
+    """The exception for a channel that is at its capacity."""
     MessageTooLarge = exceptions.MessageTooLarge
+    """The exception for a message whose encoded size exceeds 1,023 KiB."""
 
     def __init__(
         self,
@@ -99,18 +102,34 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         _require(are_capacities, "channel_capacity", capacities, "a dict such as {'chat.*': 500}")
 
         super().__init__(expiry=expiry, capacity=capacity)
+        self.channel_capacity: list[tuple[re.Pattern[str], int]]
+        """The compiled patterns of the `channel_capacity` option, each with its capacity."""
         self.channel_capacity = self.compile_capacities(capacities)
-        self.group_expiry = group_expiry
+        self.group_expiry: float = group_expiry
+        """Seconds after `group_add` at which a membership ends."""
         self._options = MailboxOptions(prefix, expiry, group_expiry, timeout, self.get_capacity)
         self._mailboxes: Mailboxes | None = None
 
     async def new_channel(self, prefix: str = "specific") -> str:
-        """Return a new channel for this process to read, whose name starts with `prefix`."""
+        """Return the name of a new channel that only this process can read.
+
+        Args:
+            prefix: The start of the name, for `channel_capacity`. Defaults to `specific`.
+        """
         boxes = await self._open()
         return await _in_node(boxes, boxes.create(prefix))
 
     async def send(self, channel: str, message: dict[str, Any]) -> None:
-        """Send a message to a channel, or raise `ChannelFull` or `MessageTooLarge`."""
+        """Send a message to a channel.
+
+        Args:
+            channel: A name from any process's `new_channel`, or one that `runworker` reads.
+            message: A dict, whose `type` selects the consumer's method.
+
+        Raises:
+            channels.exceptions.ChannelFull: If the channel is at its capacity.
+            channels.exceptions.MessageTooLarge: If the message is too large.
+        """
         self.require_valid_channel_name(channel)
         data = _encode(message, f"cannot send to channel {channel}")
         boxes = await self._open()
@@ -118,7 +137,14 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             raise exceptions.ChannelFull(channel)
 
     async def receive(self, channel: str) -> Any:
-        """Wait for a channel's next message, and return it."""
+        """Wait for a channel's next message, and return it.
+
+        Args:
+            channel: A name from this process's `new_channel`, or any name without a `!`.
+
+        Raises:
+            ValueError: If the channel belongs to another process.
+        """
         self.require_valid_channel_name(channel)
         boxes = await self._open()
         if mailboxes.is_private(channel) and mailboxes.address_of(channel) != boxes.address:
@@ -131,21 +157,39 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         return UNTYPED.decode(data)
 
     async def group_add(self, group: str, channel: str) -> None:
-        """Add a channel to a group. It gets whatever any process sends to the group afterward."""
+        """Add a channel to a group. It gets whatever any process sends to the group afterward.
+
+        Args:
+            group: The group's name.
+            channel: The name of a channel, which may belong to another process.
+        """
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
         boxes = await self._open()
         await _in_node(boxes, boxes.add(group, channel))
 
     async def group_discard(self, group: str, channel: str) -> None:
-        """Remove a channel from a group, if it is a member."""
+        """Remove a channel from a group, if it is a member.
+
+        Args:
+            group: The group's name.
+            channel: The name of a channel, which may belong to another process.
+        """
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
         boxes = await self._open()
         await _in_node(boxes, boxes.discard(group, channel))
 
     async def group_send(self, group: str, message: dict[str, Any]) -> None:
-        """Send a message to a group's channels, skipping full ones, or raise `MessageTooLarge`."""
+        """Send a message to every channel in a group, except for those that are full.
+
+        Args:
+            group: The group's name.
+            message: A dict, whose `type` selects the consumers' method.
+
+        Raises:
+            channels.exceptions.MessageTooLarge: If the message is too large.
+        """
         self.require_valid_group_name(group)
         data = _encode(message, f"cannot send to group {group}")
         boxes = await self._open()

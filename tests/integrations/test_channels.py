@@ -20,6 +20,7 @@ from unittest.mock import patch
 import pytest
 from asgiref.sync import async_to_sync
 from channels.exceptions import ChannelFull, InvalidChannelLayerError, MessageTooLarge
+from django.test import override_settings
 from django.utils.safestring import SafeString
 
 import microos
@@ -27,6 +28,8 @@ from microos import blocking
 from microos._execution.current_node import using_node
 from microos._node.mailboxes import MESSAGE_MAX, Mailboxes
 from microos.integrations.channels import MicroosChannelLayer
+from microos.integrations.django._checks import check_backends
+from tests.integrations.django_project import configure_django
 from tests.proc.processes import TIMEOUT
 from tests.servers.programs import source_distribution
 
@@ -251,6 +254,14 @@ def test_a_group_has_one_subscription_in_a_process_however_many_channels_join(
 def test_a_wrong_option_names_the_remedy(options: dict[str, Any], remedy: str) -> None:
     with pytest.raises(InvalidChannelLayerError, match=re.escape(remedy)):
         MicroosChannelLayer(**options)
+
+
+def test_the_system_check_finds_a_wrong_option() -> None:
+    configure_django()
+    backend = "microos.integrations.channels.MicroosChannelLayer"
+    with override_settings(CHANNEL_LAYERS={"a": {"BACKEND": backend, "CONFIG": {"hosts": []}}}):
+        [error] = check_backends()
+    assert error.is_serious() and "remove 'hosts'" in error.msg
 
 
 DESELECTED = {

@@ -51,19 +51,21 @@ def check_services(**options: Any) -> list[checks.CheckMessage]:
 def check_backends(**options: Any) -> list[checks.CheckMessage]:
     """Load our backends, which Django would otherwise do only when a request first needs them."""
     found = []
-    for where, path in _configured_backends():
+    for setting, alias, entry in _configured_backends():
         try:
-            import_string(path)
-        except ImportError as error:
-            found.append(checks.Error(str(error), obj=where, id="microos.E004"))
+            backend = import_string(entry["BACKEND"])
+            if setting == "CHANNEL_LAYERS":
+                backend(**entry.get("CONFIG", {}))  # This validates the options, and opens nothing.
+        except (ImportError, TypeError, ValueError) as error:
+            found.append(checks.Error(str(error), obj=f"{setting}[{alias!r}]", id="microos.E004"))
     return found
 
 
-def _configured_backends() -> Iterator[tuple[str, str]]:
+def _configured_backends() -> Iterator[tuple[str, str, dict[str, Any]]]:
     for setting in ("CACHES", "CHANNEL_LAYERS"):
         for alias, entry in getattr(django_settings, setting, {}).items():
-            if (path := str(entry.get("BACKEND"))).startswith("microos."):
-                yield f"{setting}[{alias!r}]", path
+            if str(entry.get("BACKEND")).startswith("microos."):
+                yield setting, alias, entry
 
 
 def check_storage(**options: Any) -> list[checks.CheckMessage]:
