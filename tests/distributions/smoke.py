@@ -216,6 +216,15 @@ def check_django(node: Node) -> None:
     assert cache.incr("visits") == 2
 
 
+def check_django_tasks(node: Node) -> None:
+    from django.conf import settings
+
+    from microos.integrations.django import MicroosTaskBackend
+
+    assert settings.configured  # `check_django` has done that.
+    assert MicroosTaskBackend("default", {}).supports_priority
+
+
 def check_fastapi(node: Node) -> None:
     from fastapi import FastAPI
     from fastapi.testclient import TestClient
@@ -379,7 +388,7 @@ def main(extras: list[str]) -> None:
         drivers = [extra for extra in extras if extra in (*DATABASES, *ENGINES)]
         for extra in extras:
             if extra not in drivers:
-                check: Callable[[Node], None] = globals()[f"check_{extra}"]
+                check: Callable[[Node], None] = globals()[f"check_{extra.replace('-', '_')}"]
                 try:
                     check(node)
                 except Exception as error:

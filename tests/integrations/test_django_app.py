@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from django import VERSION
 
-from tests.environments import environment_with
+from tests.environments import ROOT, Environment, environment_with
 from tests.integrations.sites import Site
 from tests.proc.processes import TIMEOUT, eventually
+from tests.servers.programs import SERVERS, missing
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -23,12 +26,25 @@ REQUIREMENTS = (
 )
 
 
+def new_site(path: Path, template: Path) -> Site:
+    shutil.copytree(template, path / "site")
+    site = Site(path / "site", environment_with(*REQUIREMENTS))
+    site.variables["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+    return site
+
+
+@pytest.fixture(scope="module")
+def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the project with a database, in which no node has run yet."""
+    site = new_site(tmp_path_factory.mktemp("migrated"), PROJECT)
+    site.run("python -m django migrate")
+    assert not (site.path / "data").exists()
+    return site.path
+
+
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    with closing(Site(tmp_path, environment_with(*REQUIREMENTS))) as site:
-        files = PROJECT.rglob("*.py")
-        site.write({str(each.relative_to(PROJECT)): each.read_text() for each in files})
-        site.variables["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+def site(tmp_path: Path, migrated: Path) -> Iterator[Site]:
+    with closing(new_site(tmp_path, migrated)) as site:
         yield site
 
 
@@ -50,13 +66,12 @@ def wait_for(site: Site, name: str) -> None:
 def test_a_server_serves_before_its_first_request_and_finishes_its_tasks(
     server: str, site: Site
 ) -> None:
-    site.run("python -m django migrate")
     site.variables["TICKS"] = "1"
     process = site.start(server)
     wait_for(site, "ticked")
 
     report = json.loads(site.run("python -m django visit"))
-    assert report == {"is_client": True, "serves": [], "has_master": False}
+    assert report == {"is_client": True, "is_worker": False, "has_master": False}
     wait_for(site, "lingering")
     site.stop(process)
 
@@ -67,7 +82,6 @@ def test_a_server_serves_before_its_first_request_and_finishes_its_tasks(
 
 def test_web_workers_can_leave_the_tasks_to_the_worker_command(site: Site) -> None:
     site.variables["OPTIONS"] = '{"SERVE": false}'
-    site.run("python -m django migrate")
     site.start("gunicorn mysite.wsgi")
     site.wait_ready()
 
@@ -83,7 +97,6 @@ def test_web_workers_can_leave_the_tasks_to_the_worker_command(site: Site) -> No
 
 
 def test_requests_are_traced_and_views_get_the_api_that_suits_them(site: Site) -> None:
-    site.run("python -m django migrate")
     for server in ("gunicorn mysite.wsgi", "uvicorn mysite.asgi:application"):
         process = site.start(server)
         site.wait_ready()
@@ -101,8 +114,15 @@ def test_requests_are_traced_and_views_get_the_api_that_suits_them(site: Site) -
         site.stop(process)
 
 
-def test_django_tasks_run_in_child_processes(site: Site) -> None:
-    site.run("python -m django migrate")
+@pytest.mark.parametrize("django", ["installed", pytest.param("newest", marks=pytest.mark.srv)])
+def test_django_tasks_run_in_child_processes(django: str, site: Site) -> None:
+    if django == "newest":
+        newest = Environment(SERVERS / "newest-django")
+        if not newest.python.exists():
+            missing("newest-django")
+        site.variables |= newest.variables | {"PYTHONPATH": str(ROOT)}
+        assert not site.run("python -m django --version").startswith("5.")
+        assert "\nOK\n" in site.run("python -m django test orders.tests")
     site.variables["OPTIONS"] = '{"TASK": {"PROCESSES": 1}}'
     site.start("gunicorn mysite.wsgi")
     site.wait_ready()
@@ -116,7 +136,6 @@ def test_handlers_and_tasks_give_their_connections_back(
 ) -> None:
     site.use_postgresql(postgresql)
     site.variables["DATABASE"] = database
-    site.run("python -m django migrate")
     site.start("gunicorn mysite.wsgi")
     site.wait_ready()
 
@@ -125,7 +144,6 @@ def test_handlers_and_tasks_give_their_connections_back(
 
 
 def test_tests_get_a_private_cluster_however_they_are_launched(site: Site) -> None:
-    site.run("python -m django migrate")
     site.start("gunicorn mysite.wsgi")
     site.wait_ready()
     remember = "from django.core.cache import cache; print(cache.get_or_set('owner', 'server'))"
@@ -140,7 +158,6 @@ def test_tests_get_a_private_cluster_however_they_are_launched(site: Site) -> No
 
 def test_a_command_can_enqueue_while_the_server_is_stopped(site: Site) -> None:
     enqueue = "import orders.tasks as t; t.node.tasks.enqueue(t.ship, 7)"
-    site.run("python -m django migrate")
 
     site.run(f'python -m django shell -c "{enqueue}"')
     assert not (site.path / "shipped").exists()
@@ -162,7 +179,7 @@ def test_mistakes_fail_the_system_check_and_the_startup(site: Site) -> None:
         site.run("python -m django microos_worker", status=1),
         site.run(f"gunicorn mysite.wsgi --bind {site.address}", status=3),
     ):
-        assert "did you mean `data_dir`" in output
+        assert "did you mean data_dir?" in output
         assert "rpc.timeout" in output
         assert "both create a service 'orders'" in output
         assert "Use microos.integrations.django.node" in output
@@ -172,6 +189,7 @@ def test_the_tasks_backend_names_a_wrong_option_and_a_missing_extra(site: Site) 
     site.variables["TASK_OPTIONS"] = '{"RETRIES": 3}'
     assert "choose from ATTEMPTS" in site.run("python -m django check", status=1)
 
-    site.variables |= environment_with("microos[cron,django]").variables
-    site.write({"orders/tasks.py": "", "mysite/urls.py": "urlpatterns = []"})
-    assert "requires the `django-tasks` extra" in site.run("python -m django check", status=1)
+    if VERSION < (6, 0):  # Later versions need no backport.
+        site.variables |= environment_with("microos[cron,django]").variables
+        site.write({"orders/tasks.py": "", "mysite/urls.py": "urlpatterns = []"})
+        assert "requires the `django-tasks` extra" in site.run("python -m django check", status=1)

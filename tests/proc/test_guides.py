@@ -183,8 +183,6 @@ SERVERS = [
     ("docs/guides/fastapi.md", "uvicorn", "--loop uvloop", ({"item": "b"},)),
     ("docs/guides/flask.md", "gunicorn", "", ("c", 1)),
     ("docs/guides/flask.md", "gunicorn", "--preload --worker-class gthread --threads 4", ("d", 1)),
-    ("docs/guides/django.md", "gunicorn", "", ("e", 1)),
-    ("docs/guides/django.md", "uvicorn", "", ("f", 1)),
     ("", "python shop.py", "", ("g", 1)),
 ]
 
@@ -293,44 +291,25 @@ def has_shipped(folder: Folder, count: int) -> bool:
     return folder.log.count("shipping") >= count
 
 
-MANAGE = """\
-import shop
-from django.core.management import execute_from_command_line
-
-execute_from_command_line()
-"""
-
-DJANGO_TEST = """\
-import shop
-from django.test import SimpleTestCase
-
-
-class OrderTest(SimpleTestCase):
-    def test_order(self):
-        self.assertEqual(self.client.post("/orders/book").json()["left"], 99)
-"""
-
-
-@pytest.mark.system
-def test_django_commands_are_clients_and_its_tests_are_isolated(folder: Folder) -> None:
-    folder.install("docs/guides/django.md")
-    files = blocks("django.md", "python")
-    shop = files["shop.py"].replace("microos.blocking.lazy(", "lazy_node(")
-    folder.write({"shop.py": f"from cluster import lazy_node\n{shop}", "manage.py": MANAGE})
-    folder.write({"cluster.py": files["cluster.py"], "tests.py": DJANGO_TEST})
-    folder.environment["MICROOS_DATA_DIR"] = "data"
+def test_the_django_guide_turns_a_new_project_into_a_cluster(folder: Folder) -> None:
+    folder.install("docs/guides/django.md", "Django's own task API")
     del folder.environment["MICROOS_NODE"]
-    (shell,), (request,) = (
-        commands("django.md", "MICROOS_DATA_DIR=data python"),
-        commands("django.md", "curl"),
-    )
-    order = f"{shell} -v 0 -c 'import shop; print(shop.node.call(shop.take, \"book\", 1))' 2>&1"
+    folder.run("django-admin startproject mysite . && python manage.py startapp orders")
+    text = (GUIDES / "django.md").read_text(encoding="utf-8")
+    files = re.findall(r"```python\n# (\S+)\n(.*?)```", text, re.DOTALL)
+    additions = [code for name, code in files if name == "mysite/settings.py"]
+    settings = "".join([folder.run("cat mysite/settings.py"), *additions])
+    folder.write({**dict(files), "mysite/settings.py": settings})
+    place, count = commands("django.md", "curl")
 
-    assert "NoMemberError: the client could not find its cluster" in folder.run(f"! {order}")
-    folder.serve(commands("django.md", "gunicorn")[0])
-    assert json.loads(eventually(lambda: folder.run(request), "the server is up"))["left"] == 99
+    assert "OK" in folder.run(commands("django.md", "python manage.py makemigrations")[0])
     assert "\nOK\n" in folder.run("python manage.py test 2>&1")
-    assert "98" in folder.run(order).splitlines()
+    server = folder.serve(commands("django.md", "gunicorn")[0])
+    assert eventually(lambda: folder.run(place), "the server is up") == place.partition("# ")[2]
+    eventually(lambda: folder.run(count) == count.partition("# ")[2], "the task has run")
+    server.send_signal(signal.SIGTERM)
+    assert server.wait(TIMEOUT) == 0
+    assert "Traceback" not in folder.log
 
 
 def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:

@@ -78,5 +78,5 @@ def _on_commit_of_all(function: Callable[[], object]) -> None:
         if not waiting:
             function()
 
-    for alias in waiting:
+    for alias in sorted(waiting):  # Without a transaction, the callback changes the set at once.
         connections[alias].on_commit(partial(note_commit, alias))

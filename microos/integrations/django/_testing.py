@@ -16,6 +16,7 @@ import trio
 from django.db import connections
 from django.db.backends.signals import connection_created
 
+from microos._base.exceptions import ORIGIN
 from microos.errors import RejectedError
 from microos.settings import Settings
 from microos.task._current import running_attempt
@@ -80,7 +81,9 @@ def borrow_connections() -> None:
     attempt = running_attempt.get()
     origin = None if attempt is None else _transactions.get(attempt.task.id)
     if origin is not None and not any(origin in blocks for blocks in transactions.values()):
-        raise RejectedError("the test that enqueued this task has ended")
+        ended = RejectedError("the test that enqueued this task has ended")
+        vars(ended)[ORIGIN] = "application"  # One of our own errors would be retried.
+        raise ended
     _borrower.own = {}
     for connection in transactions:
         _borrower.own[connection] = connections[connection.alias]

@@ -36,8 +36,7 @@ def instances(request):
 
 
 def trace(request, id):
-    found = node.traces.get(id)
-    return respond([span.name for span in found.spans] if found else [])
+    return respond([span.name for span in node.traces.read(id).spans])
 
 
 urlpatterns = [

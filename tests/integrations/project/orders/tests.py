@@ -38,9 +38,7 @@ class InTransactionTest(TestCase):
 
         skip_delays(node)
 
-        with self.assertRaisesRegex(
-            microos.RejectedError, "this task has ended"
-        ):
+        with self.assertRaisesRegex(microos.RejectedError, "this task has ended"):
             handle.result()
 
 

@@ -21,7 +21,7 @@ class Command(BaseCommand):
         parents = {process_info(pid).parent_pid for pid in workers}
         report = {
             "is_client": features.kernel.settings.client and os.getpid() not in workers,
-            "serves": [service.name for service in features.host.services],
+            "is_worker": features.host.is_worker,
             "has_master": bool(workers & parents),
         }
         self.stdout.write(json.dumps(report))
