@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -80,6 +82,32 @@ def test_a_server_serves_before_its_first_request_and_finishes_its_tasks(
     assert "Traceback" not in site.log
 
 
+def test_runserver_keeps_the_cache_across_a_reload_and_ctrl_c(site: Site) -> None:
+    with site.client() as client:
+        server = site.start("python -m django runserver")
+        site.wait_ready()
+        assert client.get("/visits").json() == 1
+
+        def has_reloaded() -> bool:
+            if "reloading" in site.log:
+                return True
+            (site.path / "orders/tasks.py").touch()  # The reloader may not be watching yet.
+            return False
+
+        eventually(has_reloaded, "the server notices the change", timeout=4 * TIMEOUT)
+        eventually(
+            lambda: site.log.count("Quit the server") == 2, "it is back", timeout=4 * TIMEOUT
+        )
+        assert client.get("/visits").json() == 2
+        os.killpg(server.pid, signal.SIGINT)
+        assert server.wait(2 * TIMEOUT) == 0
+
+        site.start("python -m django runserver --noreload")
+        site.wait_ready()
+        assert client.get("/visits").json() == 3
+    assert "Traceback" not in site.log
+
+
 def test_web_workers_can_leave_the_tasks_to_the_worker_command(site: Site) -> None:
     site.variables["OPTIONS"] = '{"SERVE": false}'
     site.start("gunicorn mysite.wsgi")
@@ -150,7 +178,7 @@ def test_tests_get_a_private_cluster_however_they_are_launched(site: Site) -> No
     site.run(f'python -m django shell -c "{remember}"')
 
     assert "\nOK\n" in site.run("python -m django test orders.tests --parallel 2")
-    assert " passed" in site.run("pytest -q -p no:cacheprovider orders/tests.py")
+    assert " passed" in site.run("python -m pytest -q -p no:cacheprovider orders/tests.py")
 
     show = "from django.core.cache import cache; print(cache.get('owner'))"
     assert site.run(f'python -m django shell -v 0 -c "{show}"') == "server\n"

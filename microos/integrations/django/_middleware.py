@@ -48,7 +48,7 @@ class NodeMiddleware:
         connect_exception_signals()
         self._is_for_a_server = _is_for_a_server()
         # Any command may happen to import wsgi.py, so only `runserver` and the like start here.
-        may_start = not project_node._command or "serve" in project_node._command
+        may_start = not project_node._command or project_node._is_server_command()
         if self._is_for_a_server and may_start and not project_node._is_serving:
             _start_server()
 

@@ -37,7 +37,7 @@ from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._startup.open import opener
 from microos.integrations._frameworks import default_nodes, logger
-from microos.integrations.django import _project, _testing
+from microos.integrations.django import _project, _runserver, _testing
 from microos.service._service import Service
 from microos.settings import Settings
 
@@ -68,6 +68,10 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         """Record the management command. Call this while Django is being set up."""
         if is_called_by(ManagementUtility.execute):
             self._command = sys.argv[1] if len(sys.argv) > 1 else "help"
+
+    def _is_server_command(self) -> bool:
+        """Return whether the command is `runserver`, or a variant such as `runserver_plus`."""
+        return "serve" in self._command
 
     def _is_test(self) -> bool:
         return self._command == "test" or current_test_run() is not None
@@ -174,6 +178,8 @@ def install_node() -> None:
     project_node._note_command()
     lazy_nodes[project_node] = ProjectNode._opened
     default_nodes[:] = [project_node]
+    if project_node._is_server_command():
+        _runserver.wait_for_reloaded_server()
     # Left alone, the node would drain after Python has shut down its thread pools, and the running
     # tasks couldn't use `sync_to_async` any more. Unlike `atexit`, this hook runs before that.
     threading._register_atexit(close_node)  # type: ignore[attr-defined]
@@ -181,6 +187,7 @@ def install_node() -> None:
 
 def close_node() -> None:
     """Stop the node on the way out, where an exception would skip the other exit hooks."""
+    _runserver.ignore_repeated_stop()
     try:
         project_node.close()
     except Exception:

@@ -1,3 +1,4 @@
+from django.core.cache import cache
 from django.db import transaction
 from django.http import JsonResponse
 from django.urls import path
@@ -31,6 +32,11 @@ def order(request, number):
     return respond(None)
 
 
+def visits(request):
+    cache.add("visits", 0)
+    return respond(cache.incr("visits"))
+
+
 def instances(request):
     return respond([each.node for each in node.discovery.instances("orders")])
 
@@ -43,6 +49,7 @@ urlpatterns = [
     path("sync", sync_view),
     path("async", async_view),
     path("orders/<int:number>", order),
+    path("visits", visits),
     path("instances", instances),
     path("traces/<id>", trace),
 ]
