@@ -83,6 +83,7 @@ def test_a_server_serves_before_its_first_request_and_finishes_its_tasks(
 
 
 def test_runserver_keeps_the_cache_across_a_reload_and_ctrl_c(site: Site) -> None:
+    site.variables["DEBUG"] = "1"  # Django then reports its reloads.
     with site.client() as client:
         server = site.start("python -m django runserver")
         site.wait_ready()

@@ -25,8 +25,9 @@ def wait_for_reloaded_server() -> None:
 
 def _run_children() -> int:
     environment = {**os.environ, autoreload.DJANGO_AUTORELOAD_ENV: "true"}
+    command = autoreload.get_child_arguments()
     while True:
-        with subprocess.Popen(autoreload.get_child_arguments(), env=environment) as child:
+        with subprocess.Popen(command, env=environment, close_fds=False) as child:
             try:
                 if child.wait() != RELOAD:
                     return child.returncode

@@ -6,6 +6,7 @@ from pathlib import Path
 
 BASE_DIR = Path(__file__).parents[1]
 SECRET_KEY = "-"
+DEBUG = "DEBUG" in os.environ
 ALLOWED_HOSTS = ["127.0.0.1"]
 ROOT_URLCONF = "mysite.urls"
 INSTALLED_APPS = [
