@@ -42,8 +42,11 @@ def run_with_node(operation: Callable[[Any], _T]) -> _T:
 
     Don't keep the node or its handles, which wouldn't survive a fork or a restart of the node.
     """
-    if asyncio._get_running_loop() is None:
+
+    def run() -> _T:
         return operation(process_node())
+
+    if asyncio._get_running_loop() is None:
+        return run()
     with ThreadPoolExecutor(1) as executor:
-        context = copy_context()
-        return executor.submit(lambda: context.run(run_with_node, operation)).result()
+        return executor.submit(copy_context().run, run).result()

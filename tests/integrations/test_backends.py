@@ -118,7 +118,7 @@ class TestWithSeveralWorkers:
         async_storage = storage_from_string("async+microos://exact")
         async_limiter = ASYNC_STRATEGIES[strategy](async_storage)
 
-        async def hit_concurrently() -> list[bool]:
+        async def hit_concurrently() -> Any:
             return await asyncio.gather(*[async_limiter.hit(limit, key) for _ in range(10)])
 
         def work(node: blocking.Node) -> int:
