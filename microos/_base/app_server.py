@@ -12,6 +12,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from importlib import import_module
 from traceback import walk_stack
@@ -73,9 +74,24 @@ def _is_last_worker_exiting() -> bool:
     return newest is not None and newest.pid == os.getpid()
 
 
+_postponed: ContextVar[list[Callable[[], object]] | None] = ContextVar("postponed", default=None)
+
+
+@contextmanager
+def postponing_worker_calls(calls: list[Callable[[], object]]) -> Iterator[None]:
+    """Make `call_in_worker` add to `calls`, for a server that loads its application early."""
+    token = _postponed.set(calls)
+    try:
+        yield
+    finally:
+        _postponed.reset(token)
+
+
 def call_in_worker(function: Callable[[], object]) -> None:
     """Call a function now or, if this server has yet to fork its workers, in each of them."""
-    if getattr(sys.modules.get("uwsgi"), "worker_id", lambda: 1)() == 0:
+    if (postponed := _postponed.get()) is not None:
+        postponed.append(function)
+    elif getattr(sys.modules.get("uwsgi"), "worker_id", lambda: 1)() == 0:
         import_module("uwsgidecorators").postfork(function)
     elif _local_of_arbiter("self") is not None and _local_of_arbiter("worker") is None:
         os.register_at_fork(after_in_child=partial(_call_when_loaded, function))

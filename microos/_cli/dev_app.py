@@ -10,11 +10,13 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
 from inspect import iscoroutinefunction
 from typing import Any
 
+from microos._base.app_server import postponing_worker_calls
 from microos._base.extras import missing_extra
 from microos._cli.importing import TargetImportError, format_failure, import_target
 from microos._cli.signals import STOP_SIGNALS, signal_handlers
@@ -29,16 +31,23 @@ def serve_app(target: str, listener: socket.socket, settings: Settings, link: Wo
     """Serve an ASGI or WSGI application or, if it can't be imported, the reason why."""
     listener.set_inheritable(False)
     on_serving: Callable[[], None]
+    startup: list[Callable[[], object]] = []
     try:
-        app = _load(target, settings)
+        # The Django app would open its node on import, while the previous generation still runs.
+        with postponing_worker_calls(startup):
+            app = _load(target, settings)
         on_serving = threading.Thread(target=_report_when_ready, args=(link,), daemon=True).start
     except (SettingsError, TargetImportError) as error:
         reason = "\n".join(error.errors) + "\n" if isinstance(error, SettingsError) else str(error)
         app = partial(_respond_with_error, reason.encode(errors="replace"))
         sys.stderr.write(reason)
         on_serving = partial(link.report, "broken")
+        startup.clear()
     link.report("imported")
     link.may_start.wait()
+    for function in startup:
+        with suppress(Exception):  # `_report_when_ready` tries again, and reports the failure.
+            function()
     serve = _serve_asgi if _is_asgi(app) else _serve_wsgi
     return serve(app, listener, settings.shutdown.grace_period, on_serving)
 

@@ -109,6 +109,31 @@ def test_runserver_keeps_the_cache_across_a_reload_and_ctrl_c(site: Site) -> Non
     assert "Traceback" not in site.log
 
 
+def test_dev_serves_the_project_and_traces_its_queries(site: Site) -> None:
+    site.variables["OPTIONS"] = '{"TRACE": {"INSTRUMENT": true}}'
+    assert "requires the `otel` extra" in site.run("python -m django check", status=1)
+    extras = "microos[cli,cron,dev,django,django-tasks,http,otel]"
+    site.variables |= environment_with(extras, "opentelemetry-instrumentation-sqlite3").variables
+    site.run("python -m django migrate")
+    app = f'{{ app = "mysite.wsgi:application", port = {site.address.partition(":")[2]} }}'
+    site.write({"pyproject.toml": f"[tool.microos.dev]\napps = [{app}]"})
+    site.variables["TICKS"] = "1"
+    trace = "c" * 32
+
+    dev = site.start("microos dev --console-port 0 --no-reload")
+    eventually(lambda: "ready in" in site.log, "the project is ready", timeout=4 * TIMEOUT)
+    wait_for(site, "ticked")
+    with site.client() as client:
+        client.post("/orders/7", headers={"traceparent": f"00-{trace}-{'1' * 16}-01"})
+        wait_for(site, "shipped")
+        # The view begins a transaction, and the task's child process inserts a row.
+        expected = {"BEGIN", "INSERT"}
+        eventually(lambda: expected <= set(client.get(f"/traces/{trace}").json()), "the queries")
+    site.stop(dev)
+
+    assert "Traceback" not in site.log
+
+
 def test_web_workers_can_leave_the_tasks_to_the_worker_command(site: Site) -> None:
     site.variables["OPTIONS"] = '{"SERVE": false}'
     site.start("gunicorn mysite.wsgi")

@@ -23,8 +23,8 @@ event_failed = threading.Event()
 
 
 def initialize() -> None:
-    # This is how version 2 of the SDK treats the log by default.
-    integrations = [LoggingIntegration(event_level=logging.ERROR)] * ("LOGS" in os.environ)
+    # Version 2 of the SDK turns logged errors into events by default, and version 3 doesn't.
+    integrations = [LoggingIntegration(event_level=logging.ERROR if "LOGS" in os.environ else None)]
     sentry_sdk.init(os.environ["DSN"], integrations=integrations, auto_enabling_integrations=False)
 
 

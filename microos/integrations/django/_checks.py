@@ -15,6 +15,7 @@ from microos.integrations.django import _project
 from microos.integrations.django._cache import check_caches
 from microos.integrations.django._node import all_services, project_node
 from microos.integrations.django._sessions import check_sessions
+from microos.trace._instrumentation import check_instrumentation
 
 TAG = "microos"
 
@@ -27,7 +28,7 @@ def register_checks() -> None:
 
 def check_settings(**options: Any) -> list[checks.CheckMessage]:
     try:
-        _project.project_options()
+        check_instrumentation(_project.project_options().settings.trace)
     except SettingsError as error:
         hint = "Correct the MICROOS setting, or the file or variable that the message names."
         return [checks.Error(each, hint, "MICROOS", "microos.E001") for each in error.errors]

@@ -11,16 +11,20 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from types import ModuleType
 
 from django.apps import AppConfig
 from django.conf import settings
 
+from microos._telemetry import sentry
+from microos.errors import SettingsError
 from microos.integrations.django._checks import register_checks
 from microos.integrations.django._connections import manage_connections
 from microos.integrations.django._node import install_node
-from microos.integrations.django._project import APP
+from microos.integrations.django._project import APP, project_options
 from microos.integrations.django._testing import watch_connections
+from microos.trace._instrumentation import instrument
 
 MIDDLEWARE = f"{APP}._middleware.NodeMiddleware"
 
@@ -35,6 +39,9 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
     def __init__(self, app_name: str, app_module: ModuleType) -> None:
         super().__init__(app_name, app_module)
         install_node()  # Other apps may use the cache before our `ready` is called.
+        sentry.remember_scope()
+        with suppress(SettingsError):  # The system checks report it.
+            instrument(project_options().settings.trace)  # They may also connect to a database.
 
     def ready(self) -> None:
         watch_connections()
