@@ -30,7 +30,7 @@ from tests.proc.processes import TIMEOUT
 from tests.public_api import classes, exports, is_ours, members
 
 ROOT = Path(microos.__file__).parents[1]
-BACKEND_LIBRARIES = ("cachelib.", "django.", "limits.")
+BACKEND_LIBRARIES = ("cachelib.", "django.", "django_tasks.", "limits.")
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 
 
