@@ -23,6 +23,7 @@ from tests.environments import (
     matching,
     requirements_by_section,
 )
+from tests.proc.test_guides import TOP_TO_BOTTOM
 
 GUIDES = matching(
     "README.md",
@@ -40,6 +41,9 @@ PROJECTS = {path.parts[1] for path in map(Path, matching("examples/*/**/*.py"))}
 
 CODE = re.compile(r"^```(python|sh)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 IMPORT = re.compile(r"^ *(?:from|import) (\w+)", re.MULTILINE)
+PROGRAM = re.compile(r"^(?:[A-Z_]+=\S+ )*([\w-]+) [\w-]", re.MULTILINE)
+CLI_COMMAND = re.compile(r"(^|\$\()microos (?!run|dev)[a-z]", re.MULTILINE)
+"""A command that needs the `cli` extra."""
 
 
 def code_of(page: str) -> str:
@@ -66,39 +70,55 @@ def distributions_named_by(page: str) -> frozenset[str]:
 
 
 @pytest.mark.parametrize("page", RUNNABLE)
-def test_a_page_with_code_says_how_to_install_microos(page: str) -> None:
-    assert "microos" in distributions_named_by(page), "add a command like `pip install '.[cli]'`"
+def test_a_page_with_code_begins_by_installing_microos(page: str) -> None:
+    first = next(iter(requirements_by_section(page).values()), [])
+
+    assert "microos" in dependency_closure(first), "add a command like `pip install '.[cli]'`"
 
 
 @pytest.mark.slow
-def test_a_page_installs_everything_that_its_code_imports() -> None:
+def test_a_page_installs_everything_that_its_code_imports_or_starts() -> None:
     """This also covers the fragments that no test can run."""
-    providers = metadata.packages_distributions()
+    modules = metadata.packages_distributions()
+    scripts = metadata.entry_points(group="console_scripts")
+    programs = {script.name: [script.dist.name] for script in scripts if script.dist is not None}
+    del programs["pip"]
     missing = []
     for page in RUNNABLE:
+        code = code_of(page)
         installed = distributions_named_by(page)
-        for module in set(IMPORT.findall(code_of(page))) & providers.keys():
-            if installed.isdisjoint(map(canonicalize_name, providers[module])):
-                missing.append(f"{page} imports {module}")
+        for pattern, providers in ((IMPORT, modules), (PROGRAM, programs)):
+            for name in set(pattern.findall(code)) & providers.keys():
+                if installed.isdisjoint(map(canonicalize_name, providers[name])):
+                    missing.append(f"{page} needs {name}")
+        if CLI_COMMAND.search(code) and not installed >= dependency_closure(["microos[cli]"]):
+            missing.append(f"{page} needs the cli extra")
 
     assert missing == []
 
 
-@pytest.mark.slow
-def test_every_page_with_code_is_named_by_a_test_that_uses_clean_environments() -> None:
-    """A test names a page by its path from the root of the repository, or by a glob pattern."""
-    patterns = []
+def strings_in_tests_with_clean_environments() -> set[str]:
+    strings = set()
     for path in (ROOT / "tests").rglob("*.py"):
-        source = path.read_text(encoding="utf-8")
         if path.stem in ("environments", "test_environments"):
             continue
+        source = path.read_text(encoding="utf-8")
         if "clean_environment(" in source or "folder.install(" in source:
-            constants = (
-                n.value for n in ast.walk(ast.parse(source)) if isinstance(n, ast.Constant)
-            )
-            patterns += [c for c in constants if re.fullmatch(r"\w[\w/*-]*\.(md|py)", str(c))]
+            nodes = ast.walk(ast.parse(source))
+            strings |= {str(node.value) for node in nodes if isinstance(node, ast.Constant)}
+    return strings
 
-    assert set(RUNNABLE) - set(matching(*map(str, patterns))) == set()
+
+@pytest.mark.slow
+def test_every_page_and_each_section_that_installs_more_has_a_test() -> None:
+    """A test names a page by its path from the root of the repository, and sections by heading."""
+    named = strings_in_tests_with_clean_environments()
+    untested = []
+    for page in set(RUNNABLE) - set(matching(*TOP_TO_BOTTOM)):
+        later_sections = list(requirements_by_section(page))[1:]
+        untested += [(page, name) for name in (page, *later_sections) if name not in named]
+
+    assert untested == []
 
 
 def test_make_demo_installs_what_the_demo_names() -> None:
