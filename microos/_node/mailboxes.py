@@ -26,6 +26,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from typing import Literal, NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 import trio
@@ -128,6 +129,7 @@ class Mailboxes:
         self._mailboxes: dict[str, _Mailbox] = {}
         """The mailboxes that aren't empty. `take` changes them, so hold `shared_state.lock`."""
         self._readers: dict[str, trio.lowlevel.ParkingLot] = {}
+        self._fetch_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._memberships: dict[tuple[str, str], _Membership] = {}
         """The members of each group, under the key from `_membership_key`."""
         self._numbers = count(1)
@@ -375,17 +377,24 @@ class Mailboxes:
     async def wait(self, name: str) -> None:
         """Wait until it is worth calling `take` again."""
         if not is_private(name):
-            await self._fetch(name)
+            # A cancelled reader may still be fetching a message. If we waited for the bucket
+            # meanwhile, we wouldn't notice that message arrive in this process.
+            async with self._fetch_locks.setdefault(name, trio.Lock()):
+                if not self._has_message(name):
+                    await self._fetch(name)
             return
-        with shared_state.lock:
-            if name in self._mailboxes and self._mailboxes[name].messages:
-                return
+        if self._has_message(name):
+            return
         readers = self._readers.setdefault(name, trio.lowlevel.ParkingLot())
         try:
             await readers.park()
         finally:
             if not readers and self._readers.get(name) is readers:
                 del self._readers[name]
+
+    def _has_message(self, name: str) -> bool:
+        with shared_state.lock:
+            return name in self._mailboxes and bool(self._mailboxes[name].messages)
 
     async def _fetch(self, name: str) -> None:
         """Move a message of a shared mailbox into this process."""

@@ -116,3 +116,25 @@ def test_a_lost_process_delays_no_group_and_an_outage_raises() -> None:
         assert await read(sender, own) == [b"second"]
 
     run_cluster(scenario, 3, first=1, seeds=1)
+
+
+def test_the_next_reader_gets_the_message_that_a_cancelled_one_was_fetching() -> None:
+    async def wait_in(scope: trio.CancelScope, boxes: Mailboxes) -> None:
+        with scope:
+            await boxes.wait("jobs")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        boxes = mailboxes(await ready_client(cluster, 1))
+
+        for milliseconds in range(1, 30):
+            await boxes.send("jobs", b"job")
+            cancelled = trio.CancelScope()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(wait_in, cancelled, boxes)
+                await trio.sleep(milliseconds / 1000)
+                cancelled.cancel()
+                # Like the layer, this doesn't wait for the cancellation to take effect.
+                assert await read(boxes, "jobs") == [b"job"]
+
+    run_cluster(scenario, 2, first=1, seeds=1)
