@@ -92,6 +92,9 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
             return next(iter(lazy_substitutes.values()))()
         if self._is_incomplete_for_test():
             self.close()
+        latest = self._latest
+        if self._node is None and latest is not None and not front_ends_of(latest).portal.has_ended:
+            return latest  # It is draining, and its tasks' threads mustn't open a second node.
         return super()._opened()
 
     def _is_incomplete_for_test(self) -> bool:
@@ -107,14 +110,20 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         settings = _project.project_options().settings
         self._opened_for_test = self._is_test()
         if self._opened_for_test:
+            settings = _testing.private_settings(settings)
             services = all_services() if apps.ready else []  # An app may use the cache on import.
             self._task_backends = _project.task_backend_aliases() if apps.ready else None
-            return _block(_testing.private_settings(settings), services, is_test=True)
-        if not self._is_serving:
-            return _block(self._as_visitor(settings), [])
-        if self._has_project_services:
-            return _block(settings, all_services())
-        return _block(settings, [Service(_project.service_name())])
+        elif not self._is_serving:
+            settings = self._as_visitor(settings)
+            services = []
+        elif self._has_project_services:
+            services = all_services()
+        else:
+            services = [Service(_project.service_name())]
+        # `LazyNode` recognizes our lifespan hooks by these. They would otherwise wait for the node
+        # to open, while the node waits for them.
+        self._services = services
+        return _block(settings, services, is_test=self._opened_for_test)
 
     def _as_visitor(self, settings: Settings) -> Settings:
         """Return the settings for a command or a script.

@@ -3,7 +3,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import django
@@ -46,6 +46,13 @@ if "TICKS" in os.environ:
     def tick() -> None:
         Path("ticked").touch()
 
+    warmup = microos.Service("warmup")
+
+    @warmup.lifespan
+    def use_the_opening_node() -> Iterator[None]:
+        assert node.name == microos.current_node().name
+        yield
+
 
 @orders.task
 async def linger() -> None:
@@ -54,6 +61,9 @@ async def linger() -> None:
     while members.shutdown_started_at == math.inf:  # noqa: ASYNC110
         await asyncio.sleep(0.05)
     await Group.objects.acreate(name="lingered")
+    # Unlike `sync_to_async`, this doesn't tell the thread which node runs the task.
+    name = await asyncio.get_running_loop().run_in_executor(None, lambda: node.name)
+    assert name == microos.current_node().name
     Path("lingered").touch()
 
 
