@@ -303,8 +303,15 @@ class AntiEntropy:
             return
         ring, me = self.replica.ring, self.replica.me
         current = ring.current(slot)
+        # This runs for every filling slot ten times per second, and usually ends in this loop.
+        missing = []
+        for owner in current:
+            if owner == me or owner in fill.counted or owner in ring.decommissioned:
+                continue
+            if now < fill.since + EXTRA_SOURCES_WAIT and self.context.is_up(owner):
+                return
+            missing.append(owner)
         live = [owner for owner in current if owner not in ring.decommissioned]
-        missing = [o for o in live if o != me and o not in fill.counted]
         is_own_source = me in live and slot in self.replica.synced
         if not is_own_source and me in live and len(ring.replica_sets[slot]) == 1:
             live.remove(me)  # The replica being filled can't be its own source.
@@ -313,9 +320,6 @@ class AntiEntropy:
         # none of them is in sync.
         enough = len(fill.counted) + is_own_source >= needed
         if not enough and any(o not in fill.merged for o in missing):
-            return
-        late = now >= fill.since + EXTRA_SOURCES_WAIT
-        if not late and any(self.context.is_up(owner) for owner in missing):
             return
         del self._fills[slot]
         self._out_of_memory_slots.pop(slot, None)
@@ -335,14 +339,21 @@ class AntiEntropy:
         """Compare each filling replica with the sources that it hasn't merged yet."""
         digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
         is_backing_off = now < self._full_at + OUT_OF_MEMORY_RETRY_DELAY
+        ring = self.replica.ring
+        available = {
+            owner
+            for owner in ring.holdings
+            if owner != self.replica.me
+            and owner not in ring.decommissioned
+            and owner not in self._comparing
+            and self.context.is_up(owner)
+        }
         for slot, fill in self._fills.items():
             if slot in self._busy_slots or (is_backing_off and slot in self._out_of_memory_slots):
                 continue
-            digest = self.replica.store.digest(slot)
-            for owner in self._sources(slot):
-                busy = owner in fill.merged or owner in self._comparing
-                if not busy and self.context.is_up(owner):
-                    digests_by_owner.setdefault(owner, {})[slot] = digest
+            for owner in ring.current(slot):
+                if owner in available and owner not in fill.merged:
+                    digests_by_owner.setdefault(owner, {})[slot] = self.replica.store.digest(slot)
         for owner, digests in digests_by_owner.items():
             self._compare(owner, digests)
         if self._fills:
@@ -477,18 +488,23 @@ class AntiEntropy:
     def _compare_with_next(self) -> None:
         """Compare all settled slots shared with the next owner in round-robin order."""
         ring, me, replica = self.replica.ring, self.replica.me, self.replica
-        shared: dict[ReplicaOwner, list[int]] = {}
-        for slot in ring.slots_of(me):
-            if slot in replica.synced and len(ring.replica_sets[slot]) == 1:
-                for owner in ring.replica_sets[slot][0]:
-                    shared.setdefault(owner, []).append(slot)
-        owners = sorted(owner for owner in shared if owner != me and self.context.is_up(owner))
+        settled = {
+            slot
+            for slot in ring.slots_of(me)
+            if slot in replica.synced and len(ring.replica_sets[slot]) == 1
+        }
+        owners = sorted(
+            owner
+            for owner, slots in ring.holdings.items()
+            if owner != me and self.context.is_up(owner) and not settled.isdisjoint(slots)
+        )
         if not owners:
             return
         owner = next((o for o in owners if o > self._last_compared), owners[0])
         self._last_compared = owner
         if owner not in self._comparing:
-            self._compare(owner, {slot: replica.store.digest(slot) for slot in shared[owner]})
+            shared = [slot for slot in ring.slots_of(owner) if slot in settled]
+            self._compare(owner, {slot: replica.store.digest(slot) for slot in shared})
 
     def pull_different(self, owner: ReplicaOwner, slots: Iterable[int]) -> None:
         """Pull the slots that a peer reported as different, since it may hold newer entries."""

@@ -133,24 +133,34 @@ class RingState(msgspec.Struct, frozen=True):
 
     def ring(self, before: Ring | None = None) -> Ring:
         """Build a lookup snapshot in about 1 ms, sharing unchanged replica sets with `before`."""
-        replica_sets = [_active_sets(*pair) for pair in zip(self.current, self.next, strict=True)]
+        # Unless the cluster is large, many slots have the same owners, and can share the work.
+        slots_by_sets: dict[tuple[ReplicaSet, ReplicaSet], list[int]] = {}
+        for slot, pair in enumerate(zip(self.current, self.next, strict=True)):
+            slots_by_sets.setdefault(pair, []).append(slot)
+
+        replica_sets: list[ReplicaSets] = [()] * SLOTS
+        all_owners: list[ReplicaSet] = [()] * SLOTS
+        holdings: dict[ReplicaOwner, list[int]] = {}
+        for pair, slots in slots_by_sets.items():
+            sets = _active_sets(*pair)
+            owners = distinct_owners(sets)
+            for slot in slots:
+                replica_sets[slot] = sets
+                all_owners[slot] = owners
+            for owner in owners:
+                holdings.setdefault(owner, []).extend(slots)
         if before is not None:
             both = zip(before.replica_sets, replica_sets, strict=True)
             replica_sets = [old if old == new else new for old, new in both]
-        all_owners = tuple(distinct_owners(sets) if sets else () for sets in replica_sets)
-        holdings: dict[ReplicaOwner, list[int]] = {}
-        for slot, owners in enumerate(all_owners):
-            for owner in owners:
-                holdings.setdefault(owner, []).append(slot)
         return Ring(
             self.revision,
             self.number,
             self.members,
             tuple(replica_sets),
-            all_owners,
+            tuple(all_owners),
             self.positions,
             self.decommissioned,
-            {owner: tuple(slots) for owner, slots in holdings.items()},
+            {owner: tuple(sorted(slots)) for owner, slots in holdings.items()},
             self.paused,
             self.resets,
             self.restorer,
@@ -599,8 +609,10 @@ def _place_replicas(
     """Return each slot's replica set. Equal replica sets share one object."""
     owners = [member.owner for member in members]
     found = placement_table(members, REPLICAS, cache)
-    replica_sets = {indexes: tuple(owners[index] for index in indexes) for indexes in found}
-    return tuple(replica_sets[indexes] for indexes in found)
+    replica_sets = {
+        indexes: tuple(owners[index] for index in indexes) for indexes in dict.fromkeys(found)
+    }
+    return tuple([replica_sets[indexes] for indexes in found])
 
 
 def _active_sets(current: ReplicaSet, next: ReplicaSet) -> ReplicaSets:

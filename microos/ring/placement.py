@@ -104,7 +104,8 @@ def scores(node_id: NodeId, weight: int) -> tuple[int, ...]:
     without needing logarithms.
     """
     seeds = [xxh3(node_id.encode(), SEED + draw) for draw in range(weight)]
-    return tuple(max([xxh3(name, seed) for seed in seeds]) for name in _slot_names())
+    draws = [[xxh3(name, seed) for name in _slot_names()] for seed in seeds]
+    return tuple(map(max, zip(*draws, strict=True)))
 
 
 def placement_table(
@@ -129,8 +130,9 @@ def placement_table(
         return ((),) * SLOTS
     cache = cache or PlacementCache()
     arguments = replicas, [(m.node_id, m.weight, m.host, m.zone, m.region) for m in ordered]
-    if cache.last[0] == arguments:
-        return cache.last[1]
+    last_arguments, last_table = cache.last
+    if last_arguments == arguments:
+        return last_table
     score = cache.scores_for(ordered)
     paths = [_path(member) for member in ordered]
     quota, per_slot_max = replica_quotas(ordered, replicas)
@@ -138,7 +140,11 @@ def placement_table(
     primaries_cap = [ceil(quota[path] / replicas * _CAP) for path in paths]
     domains = _domains_of(paths, per_slot_max)
     assigned = [0] * len(ordered)
-    replica_sets: list[list[int]] = [[] for _ in range(SLOTS)]
+    replica_sets: list[tuple[int, ...]] = [()] * SLOTS
+
+    @functools.cache  # In a small cluster, most slots ask the same few questions.
+    def fits(index: int, replica_set: tuple[int, ...]) -> bool:
+        return index not in replica_set and not any(_crowding(domains[index], replica_set))
 
     # The sort is stable, so ties are broken by node ID.
     of_slot = zip(*score, strict=True)
@@ -152,11 +158,7 @@ def placement_table(
         for slot in _slot_order():
             replica_set = replica_sets[slot]
             for chosen in candidates[slot]:
-                if (
-                    assigned[chosen] < cap[chosen]
-                    and chosen not in replica_set
-                    and not any(_crowding(domains[chosen], replica_set))
-                ):
+                if assigned[chosen] < cap[chosen] and fits(chosen, replica_set):
                     break
             else:
                 # Ties go to the first candidate, which has the highest score.
@@ -164,10 +166,11 @@ def placement_table(
                     (index for index in candidates[slot] if index not in replica_set),
                     key=lambda index: _crowding(domains[index], replica_set),
                 )
-            replica_set.append(chosen)
+            replica_sets[slot] = (*replica_set, chosen)
             assigned[chosen] += 1
-    cache.last = arguments, tuple(map(tuple, replica_sets))
-    return cache.last[1]
+    table = tuple(replica_sets)
+    cache.last = arguments, table
+    return table
 
 
 class _FailureDomain(NamedTuple):

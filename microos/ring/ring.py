@@ -31,7 +31,9 @@ SLOT_SET_BYTES = SLOTS // 8
 """The size of a bit set with one bit per slot."""
 
 
-class ReplicaOwner(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
+class ReplicaOwner(
+    msgspec.Struct, frozen=True, array_like=True, order=True, gc=False, cache_hash=True
+):
     """A process that holds replicas, identified by its node ID and boot ID."""
 
     node_id: NodeId

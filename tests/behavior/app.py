@@ -53,6 +53,7 @@ from _pytest.assertion.rewrite import rewrite_asserts
 import microos
 from microos import aio, blocking
 from microos.auth import generate_secret
+from tests.sim.rings import sharing_placement
 from tests.tuning import patient_preset
 
 T = TypeVar("T")
@@ -174,7 +175,7 @@ def run(test: Callable[..., Any], app: App, **fixtures: Any) -> None:
         with anyio.fail_after(2 * PATIENCE):
             await app._run(partial(test, app=app, **fixtures))
 
-    with blocking.open(settings=SETTINGS.replace(name="hub")) as hub:
+    with sharing_placement(), blocking.open(settings=SETTINGS.replace(name="hub")) as hub:
         hub.wait_ready(PATIENCE)
         app.seeds = [hub.address]
         if app.front_end == "asyncio":

@@ -17,7 +17,6 @@ import trio
 
 import microos
 from microos.errors import MicroosError
-from microos.ring.placement import PlacementCache
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -127,14 +126,10 @@ async def disturb(cluster: Cluster, chance: Random) -> None:
 def measure(nodes: int, *, seed: int = 0, settings: Settings | None = None) -> Outcome:
     """Simulate a cluster of full nodes, and fail unless it recovers without data loss."""
     outcome, chance = Outcome(nodes), Random(seed)
-    scores = PlacementCache()
 
     async def scenario(cluster: Cluster) -> None:
         for machine in cluster.machines:
             await machine.opened.wait()
-            assert machine.node is not None
-            # Placement is a pure function of the members, and would cost each node seconds.
-            machine.node._kernel.ring.machine._scores = scores
         outcome.ready = await cluster.wait_until(
             lambda: all(node._kernel.readiness.is_ready for node in cluster.nodes),
             60.0,

@@ -9,8 +9,11 @@ the same commands produce the same state.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from unittest.mock import patch
 
 from microos._base.types import Revision
+from microos._cluster.membership import ring_ownership
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos.ring.core import RingChanged
 from microos.ring.epochs import (
@@ -89,6 +92,15 @@ class SharingMachine(OwnershipMachine):
         self.state, self.ring = state, moved.ring
         self._encoded = frozen if state.revision else b""
         self.on_change(moved)
+
+
+def sharing_placement() -> AbstractContextManager[object]:
+    """Return a context in which new nodes share one placement table per ring epoch.
+
+    Placement is a pure function of the members, and the most expensive part of forming a cluster.
+    """
+    cache = PlacementCache()
+    return patch.object(ring_ownership, "PlacementCache", lambda: cache)
 
 
 def _ignore(moved: RingChanged) -> None:

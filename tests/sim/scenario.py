@@ -20,6 +20,7 @@ from microos.testing._sim.memory_network import Bottleneck, MemoryHost
 from microos.testing._sim.network import FaultProfile
 from tests.sim.checkers.cluster import ClusterChecks, ObservedEvent
 from tests.sim.packets import Captured, kinds_in
+from tests.sim.rings import sharing_placement
 
 
 class Bounds(msgspec.Struct, frozen=True):
@@ -120,7 +121,8 @@ class Cluster(engine.Cluster):
             await scenario(cluster)
             self.checks.end()
 
-        self._run(checked, within)
+        with sharing_placement():
+            self._run(checked, within)
 
 
 def run_cluster(

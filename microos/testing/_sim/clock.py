@@ -16,9 +16,10 @@ woken early.
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from math import inf
+from typing import Any
 
 import trio
 
@@ -115,18 +116,20 @@ class MachineClock:
         """Convert simulated time to this machine's monotonic time, both in nanoseconds."""
         return self._offset + time * self._ratio // MILLION
 
+    # The next two methods repeat `local`, because nodes call them several times per event.
+
     def now_at(self, time: int) -> float:
-        return self.local(time) / 1e9
+        return (self._offset + time * self._ratio // MILLION) / 1e9
 
     def now(self) -> float:
-        return self.local(self.sim.now) / 1e9
+        return (self._offset + self.sim.now * self._ratio // MILLION) / 1e9
 
     def wall(self) -> float:
         return (WALL_BASE * SECOND + self.local(self.sim.now) + self.wall_offset) / 1e9
 
     def to_simulated_time(self, at: float) -> int:
         """Return the first simulated nanosecond at which `now()` is at least `at`."""
-        if self.now_at(0) >= at:
+        if self._offset / 1e9 >= at:
             return 0
         time = (instant(at) - self._offset) * MILLION // self._ratio
         while self.now_at(time) < at:
@@ -144,15 +147,9 @@ class NodeClock:
         self._sim = machine_clock.sim
         self._gate = gate
         self._never = machine_clock.now_at(TIME_MAX - 1)
-
-    def now(self) -> float:
-        return self._machine_clock.now()
-
-    def timer(self) -> float:
-        return self._machine_clock.now()
-
-    def wall(self) -> float:
-        return self._machine_clock.wall()
+        self.now = machine_clock.now
+        self.timer = machine_clock.now
+        self.wall = machine_clock.wall
 
     async def sleep_until(self, at: float) -> None:
         if self.now() >= at:
@@ -165,16 +162,8 @@ class NodeClock:
         finally:
             undo()
 
-    @contextmanager
-    def timeout_at(self, at: float) -> Iterator[trio.CancelScope]:
-        with trio.CancelScope() as scope:
-            if self.now() >= at:
-                scope.cancel()
-            undo = self.call_at(at, scope.cancel)
-            try:
-                yield scope
-            finally:
-                undo()
+    def timeout_at(self, at: float) -> AbstractContextManager[trio.CancelScope]:
+        return _Timeout(self, at)
 
     def call_at(self, at: float, fn: Callable[[], object]) -> Callable[[], None]:
         if at >= self._never:
@@ -190,3 +179,23 @@ class NodeClock:
             alarm.cancel()
 
         return undo
+
+
+class _Timeout:
+    """A cancel scope that a process's timer cancels. A generator would be twice as slow."""
+
+    def __init__(self, clock: NodeClock, at: float) -> None:
+        self._clock = clock
+        self._at = at
+        self._scope = trio.CancelScope()
+
+    def __enter__(self) -> trio.CancelScope:
+        scope = self._scope.__enter__()
+        if self._clock.now() >= self._at:
+            scope.cancel()
+        self._undo = self._clock.call_at(self._at, scope.cancel)
+        return scope
+
+    def __exit__(self, *error: Any) -> bool | None:
+        self._undo()
+        return self._scope.__exit__(*error)

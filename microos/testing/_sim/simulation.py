@@ -139,9 +139,12 @@ class Simulation:
         if at is None:
             return
         self.advance(at)
-        while self.next() == at:
-            self._count_event()
-            heapq.heappop(self._heap)[3].fire()
+        heap = self._heap
+        while heap and heap[0][0] == at:
+            timer = heapq.heappop(heap)[3]
+            if timer.fn is not None:
+                self._count_event()
+                timer.fire()
 
     def run(self, until: int) -> None:
         """Run all events up to the time `until` without trio, stopping at the first failure."""
@@ -186,7 +189,8 @@ class Simulation:
     def trace(self, kind: str, a: str = "", b: str = "", data: bytes = b"") -> None:
         """Add one event to the trace hash."""
         self._hash.update(f"{self.now}|{kind}|{a}|{b}|{len(data)}|".encode())
-        self._hash.update(data)
+        if data:
+            self._hash.update(data)
 
     def trace_hash(self) -> str:
         """Return the hash of all events so far, as 32 hex digits."""
