@@ -161,6 +161,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture
+def traced_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make simulated clusters hash every packet and task step, for tests that compare runs."""
+    monkeypatch.setattr("microos.testing._sim.cluster.IS_TRACED", True)
+
+
+@pytest.fixture
 def configured_logging() -> Iterator[None]:
     root = logging.getLogger()
     level = root.level

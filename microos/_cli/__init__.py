@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import sys
 
 from microos._base.extras import missing_extra
@@ -23,4 +25,5 @@ def main() -> None:
             raise
         sys.stderr.write(missing_extra("microos: this command", "cli") + "\n")
         sys.exit(2)
+    atexit.register(gc.freeze)  # Collecting every module at exit can take a fifth of the time.
     sys.exit(commands.run(sys.argv[1:]))

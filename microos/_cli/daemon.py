@@ -10,6 +10,8 @@ implemented in `recover.py`, and `microos run` (`run.py`) shares the options and
 from __future__ import annotations
 
 import argparse
+import atexit
+import gc
 import logging
 import os
 import socket
@@ -97,6 +99,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         code = _run(settings, options.service, options.db, options.http, stdout)
     finally:
         uninstall()
+    atexit.register(gc.freeze)  # Collecting every module takes longer than stopping the node.
     sys.exit(code)
 
 

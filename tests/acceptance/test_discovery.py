@@ -46,6 +46,7 @@ def test_fifty_nodes_learn_of_a_new_service_within_one_gossip_spread_plus_a_seco
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("traced_clusters")
 def test_reading_instances_sends_nothing_and_runs_no_task() -> None:
     def traced(*, reading: bool) -> tuple[str, int]:
         frames = [0]

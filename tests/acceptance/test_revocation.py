@@ -137,6 +137,7 @@ def test_every_key_of_a_member_ends_at_the_moment_that_a_node_revokes_it(seed: i
     run_cluster(scenario, 6, seed=seed, first=0, settings=SETTINGS)
 
 
+@pytest.mark.usefixtures("traced_clusters")
 def test_a_run_with_key_rotations_can_be_replayed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster, 1)

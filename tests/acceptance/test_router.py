@@ -48,6 +48,7 @@ ROUNDING = 0.001
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("traced_clusters")
 def test_picking_an_instance_sends_nothing_and_runs_no_task() -> None:
     def traced(*, picking: bool) -> tuple[str, int]:
         picked: dict[str, None] = {}

@@ -173,6 +173,7 @@ def test_encrypted_traffic_reveals_no_names(secret: str | None) -> None:
 
 @pytest.mark.sim
 @pytest.mark.slow
+@pytest.mark.usefixtures("traced_clusters")
 def test_run_with_a_secret_can_be_replayed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -87,6 +87,7 @@ async def whoami() -> str:
     return identity.name
 
 
+@pytest.mark.usefixtures("traced_clusters")
 def test_an_asyncio_application_replays_exactly() -> None:
     runs = []
 

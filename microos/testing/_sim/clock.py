@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from math import inf
-from typing import Any
+from types import TracebackType
 
 import trio
 
@@ -196,6 +196,11 @@ class _Timeout:
         self._undo = self._clock.call_at(self._at, scope.cancel)
         return scope
 
-    def __exit__(self, *error: Any) -> bool | None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> bool:
         self._undo()
-        return self._scope.__exit__(*error)
+        return self._scope.__exit__(kind, error, trace)

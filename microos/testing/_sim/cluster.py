@@ -43,6 +43,9 @@ POLL_INTERVAL = 0.005
 SCENARIO_TIMEOUT = 600.0
 """Seconds of virtual time after which a scenario fails."""
 
+IS_TRACED = False
+"""Whether clusters compute a trace hash. Only microos's own tests that compare runs need one."""
+
 
 class ObservableNetwork(SimulatedNetwork):
     """A simulated network whose packets can be observed.
@@ -176,7 +179,7 @@ class Cluster(AccountAccess):
             zones: Each machine's zone. Links between regions have 40 ms of extra latency. Empty by
                 default.
         """
-        self._sim = Simulation(seed)
+        self._sim = Simulation(seed, is_traced=IS_TRACED)
         settings = settings or Settings.local()
         self.settings: Settings = settings.replace(event={"platform": platform_events})
         """The settings that all nodes share."""

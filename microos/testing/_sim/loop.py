@@ -1,4 +1,4 @@
-"""Runs trio on virtual time with deterministic scheduling, tracing every task step."""
+"""Runs trio on virtual time with deterministic scheduling, and can trace every task step."""
 
 from __future__ import annotations
 
@@ -38,11 +38,12 @@ def simulate(sim: Simulation, main: Callable[[], Awaitable[None]]) -> None:
         finally:
             clock.main_ended = True
 
+    instruments = [StepTracer(sim)] if sim.is_traced else []
     collecting = gc.isenabled()
     gc.disable()
     try:
         with repeatable(str(sim.seed)):
-            trio.run(guarded, clock=clock, instruments=[StepTracer(sim)])
+            trio.run(guarded, clock=clock, instruments=instruments)
     except (Exception, trio.TrioInternalError) as error:
         if sim.failure is None:
             sim.fail("simulator", "run", repr(error))

@@ -88,10 +88,14 @@ class Simulation:
         seed: The random seed that determines the run.
         events_per_second: The maximum number of events per second of virtual time. Exceeding this
             limit fails the run with a `storm` failure.
+        is_traced: Whether to compute `trace_hash`, which makes a run about 15% slower.
     """
 
-    def __init__(self, seed: int, *, events_per_second: int = 1_000_000) -> None:
+    def __init__(
+        self, seed: int, *, events_per_second: int = 1_000_000, is_traced: bool = True
+    ) -> None:
         self.seed = seed
+        self.is_traced = is_traced
         self.now = 0
         """The simulated time, in nanoseconds."""
         self.failure: SimulationFailure | None = None
@@ -188,12 +192,13 @@ class Simulation:
 
     def trace(self, kind: str, a: str = "", b: str = "", data: bytes = b"") -> None:
         """Add one event to the trace hash."""
-        self._hash.update(f"{self.now}|{kind}|{a}|{b}|{len(data)}|".encode())
-        if data:
+        if self.is_traced:
+            self._hash.update(f"{self.now}|{kind}|{a}|{b}|{len(data)}|".encode())
             self._hash.update(data)
 
     def trace_hash(self) -> str:
         """Return the hash of all events so far, as 32 hex digits."""
+        assert self.is_traced, "this run has no trace; use the fixture `traced_clusters`"
         return self._hash.hexdigest()
 
     def sometimes(self, what: str) -> None:
