@@ -141,10 +141,15 @@ def placement_table(
     domains = _domains_of(paths, per_slot_max)
     assigned = [0] * len(ordered)
     replica_sets: list[tuple[int, ...]] = [()] * SLOTS
+    # In a small cluster, most slots ask the same few questions.
+    known_fits: dict[tuple[int, tuple[int, ...]], bool] = {}
 
-    @functools.cache  # In a small cluster, most slots ask the same few questions.
     def fits(index: int, replica_set: tuple[int, ...]) -> bool:
-        return index not in replica_set and not any(_crowding(domains[index], replica_set))
+        found = known_fits.get((index, replica_set))
+        if found is None:
+            found = index not in replica_set and not any(_crowding(domains[index], replica_set))
+            known_fits[index, replica_set] = found
+        return found
 
     # The sort is stable, so ties are broken by node ID.
     of_slot = zip(*score, strict=True)
