@@ -240,6 +240,15 @@ def test_a_moving_window_stays_small_without_exceeding_its_limit(
             assert len(window.hits) <= 2 * 4 + 1
 
 
+def test_a_clock_that_is_behind_cannot_make_an_earlier_hit_expire_sooner() -> None:
+    window = _windows.MovingWindow()
+    with patch.object(_windows, "EXACT_HITS", 1):  # Merge the two hits.
+        for now in (19.0, 11.0):
+            window = window.with_hit(now, limit=2, length=10, cost=1)
+
+    assert window.usage(now=28.0, length=10) == (19.0, 2)
+
+
 def test_wrong_settings_fail_at_startup_and_name_the_remedy() -> None:
     def flask_cache(**config: Any) -> None:
         flask_caching.Cache(flask.Flask(__name__), config={"CACHE_TYPE": CACHE_TYPE, **config})

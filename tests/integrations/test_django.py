@@ -265,6 +265,11 @@ class TestCache:
             cache.delete("key")
         assert cache.get("key") is None
 
+        cache.set("key", 1)
+        with override_settings(SECRET_KEY="new"):
+            cache.delete_pattern("k*")
+        assert cache.get("key") is None
+
 
 @pytest.mark.parametrize(
     ("entry", "problem"),

@@ -104,6 +104,11 @@ async def add_group(name: str) -> None:
     await Group.objects.acreate(name=name)
 
 
+@orders.task
+def add_groups(names: list[str], more: list[str]) -> None:
+    Group.objects.create(name=" ".join(sorted({*names, *more})))
+
+
 # The tasks of `django.tasks`.
 
 

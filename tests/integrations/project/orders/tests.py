@@ -6,9 +6,12 @@ from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
 import microos
-from microos.integrations.django import enqueue_on_commit, node
+from microos.integrations.django import _testing, enqueue_on_commit, node
+from microos.integrations.django._task_backend import signals
 from microos.testing import run_tasks, skip_delays
 from orders import tasks
+
+_testing.START_TIMEOUT = 60.0  # These tasks all have a worker, however slow the machine is.
 
 
 def groups():
@@ -29,6 +32,21 @@ class InTransactionTest(TestCase):
         result = tasks.count_groups.enqueue()
         result.refresh()
         self.assertEqual(result.return_value, 2)
+
+    def test_a_faulty_receiver_does_not_change_the_outcome_of_a_task(self):
+        seen = []
+
+        def receive(task_result, **details):
+            seen.append(task_result.status)
+            raise ZeroDivisionError
+
+        signals.task_finished.connect(receive)
+        self.addCleanup(signals.task_finished.disconnect, receive)
+        with self.assertLogs("django.dispatch"):
+            result = tasks.describe.enqueue()
+        result.refresh()
+
+        self.assertEqual((seen, result.status), (["SUCCESSFUL"], "SUCCESSFUL"))
 
     def test_a_task_does_not_outlive_its_test(self):
         with transaction.atomic():
@@ -58,6 +76,13 @@ class OnCommitTest(TransactionTestCase):
             with self.assertRaises(microos.RejectedError):
                 node.tasks.get("kept").status()
         self.assert_groups(["kept"])
+
+    def test_the_arguments_are_those_at_the_time_of_the_call(self):
+        names = ["early"]
+        with transaction.atomic():
+            enqueue_on_commit(tasks.add_groups, names, more=names)
+            names.append("late")
+        self.assert_groups(["early"])
 
     def test_every_database_must_commit(self):
         with suppress(ZeroDivisionError), transaction.atomic("archive"):
