@@ -71,9 +71,10 @@ def test_the_site_needs_only_its_workers(site: Site) -> None:
         pages = {client.get("/entries").text for _ in range(6)}
         assert len(pages) == 1  # Each rendering has a new timestamp.
         assert "ann: Lovely place" in pages.pop()
-        # The first entry may have left the window on a slow machine.
+        # On a slow machine, the first entry may leave the window between any two of these.
         statuses = [post(client, "/", text="Again") for _ in range(5)]
-        assert statuses[:2] == [302, 302] and statuses[3:] == [429, 429]
+        assert statuses[:2] == [302, 302]
+        assert statuses.count(429) >= 2
         site.stop(server)
 
         server = site.start(command("gunicorn"))

@@ -15,6 +15,12 @@ import psycopg
 from tests.environments import Environment
 from tests.proc.processes import TIMEOUT, eventually, free_port
 
+VARIABLES = {
+    "PYTHONUNBUFFERED": "1",
+    "MICROOS_KV__TIMEOUT": "30",  # The default is too short for a saturated machine.
+    "MICROOS_KV__DROP_GRACE": "60",
+}
+
 
 class Site:
     """A project's directory. Its background processes share one log."""
@@ -22,7 +28,7 @@ class Site:
     def __init__(self, path: Path, environment: Environment) -> None:
         self.path = path
         self.address = f"127.0.0.1:{free_port()}"
-        self.variables = os.environ | environment.variables | {"PYTHONUNBUFFERED": "1"}
+        self.variables = os.environ | environment.variables | VARIABLES
         self._log = path / "log"
         self._log.touch()
         self._started: list[subprocess.Popen[bytes]] = []

@@ -128,7 +128,11 @@ def test_dev_serves_the_project_and_traces_its_queries(site: Site) -> None:
         wait_for(site, "shipped")
         # The view begins a transaction, and the task's child process inserts a row.
         expected = {"BEGIN", "INSERT"}
-        eventually(lambda: expected <= set(client.get(f"/traces/{trace}").json()), "the queries")
+        eventually(
+            lambda: expected <= set(client.get(f"/traces/{trace}").json()),
+            "the trace has the queries",
+            timeout=4 * TIMEOUT,
+        )
     site.stop(dev)
 
     assert "Traceback" not in site.log

@@ -151,6 +151,7 @@ def test_a_channels_group_spans_workers_views_tasks_and_commands(
 ) -> None:
     folder.install("docs/guides/channels.md")
     [layers] = blocks("channels.md", "python").values()
+    layers += f'CHANNEL_LAYERS["default"]["CONFIG"] = {{"timeout": {TIMEOUT}}}'
     (tmp_path / "chat").mkdir()
     folder.write({**DJANGO_PROJECT, "settings.py": DJANGO_PROJECT["settings.py"] + layers})
     folder.environment["DJANGO_SETTINGS_MODULE"] = "settings"

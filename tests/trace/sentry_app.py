@@ -25,7 +25,12 @@ event_failed = threading.Event()
 def initialize() -> None:
     # Version 2 of the SDK turns logged errors into events by default, and version 3 doesn't.
     integrations = [LoggingIntegration(event_level=logging.ERROR if "LOGS" in os.environ else None)]
-    sentry_sdk.init(os.environ["DSN"], integrations=integrations, auto_enabling_integrations=False)
+    sentry_sdk.init(
+        os.environ["DSN"],
+        integrations=integrations,
+        auto_enabling_integrations=False,
+        shutdown_timeout=PATIENCE,  # A child has this long to send an event before it dies.
+    )
 
 
 if "ON_IMPORT" in os.environ:

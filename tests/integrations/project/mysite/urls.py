@@ -42,7 +42,7 @@ def instances(request):
 
 
 def trace(request, id):
-    return respond([span.name for span in node.traces.read(id).spans])
+    return respond([span.name for span in node.traces.read(id, timeout=20).spans])
 
 
 urlpatterns = [
