@@ -11,13 +11,11 @@ be forged. The client is therefore the rightmost address that isn't in `http.tru
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from ipaddress import ip_network
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 from microos._base.networks import parse_ip
 
@@ -43,15 +41,10 @@ HOPS_MAX = 32
 
 current_request: ContextVar[WebRequest | None] = ContextVar("microos_request", default=None)
 
-_django_scopes: WeakKeyDictionary[object, WebRequest] = WeakKeyDictionary()
-"""The scope of each request that Django is serving over ASGI, keyed by `_django_asgi_context`."""
-
 
 def current_sender() -> RequestSender | None:
     """Return the sender of the web request that the running code serves, if there is one."""
     request = current_request.get()
-    if request is None and (context := _django_asgi_context()) is not None:
-        request = _django_scopes.get(context)
     return None if request is None else RequestSender.of(request)
 
 
@@ -63,37 +56,6 @@ def serving_request(request: WebRequest) -> Iterator[None]:
         yield
     finally:
         current_request.reset(token)
-
-
-def follow_django_requests() -> None:
-    """Record Django's requests through its signals, because it needs no middleware of ours."""
-    if "django.core.signals" in sys.modules:
-        signals = sys.modules["django.core.signals"]
-        signals.request_started.connect(_django_request_started)
-        signals.request_finished.connect(_django_request_finished)
-
-
-def _django_request_started(
-    environ: WebRequest | None = None, scope: WebRequest | None = None, **details: object
-) -> None:
-    if environ is not None:
-        current_request.set(environ)
-    elif scope is not None and (context := _django_asgi_context()) is not None:
-        # Under ASGI, receivers run in a task of their own, whose variables the view never sees.
-        _django_scopes[context] = scope
-
-
-def _django_asgi_context() -> object | None:
-    """Return the `ThreadSensitiveContext` that Django enters for each ASGI request, if any."""
-    module = sys.modules.get("asgiref.sync")
-    if module is None:
-        return None
-    context: object | None = module.SyncToAsync.thread_sensitive_context.get(None)
-    return context
-
-
-def _django_request_finished(**details: object) -> None:
-    current_request.set(None)
 
 
 class RequestSender(NamedTuple):

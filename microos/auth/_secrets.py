@@ -18,7 +18,7 @@ import trio
 from microos._base.types import registered_id
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, actor
-from microos._security.web_request import current_sender, follow_django_requests
+from microos._security.web_request import current_sender
 from microos._telemetry.log_record import log_event
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import VIA, GuessLimiter, MachineGuessLimiter
@@ -50,7 +50,6 @@ class SecretChecker:
         self._guesses = GuessLimiter()
         self._relayed_guesses = MachineGuessLimiter()
         self._warned_at = -inf
-        follow_django_requests()
 
     def client_address(self, given: str | None) -> str | None:
         """Return the address that the application gave, or else that of the current web request."""

@@ -23,6 +23,7 @@ from microos import blocking
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import CLIENT_BURST, FAILURE_BURST
 from microos.http import AsgiAuthMiddleware, WsgiAuthMiddleware
+from microos.integrations.django.apps import MIDDLEWARE
 from microos.integrations.fastapi import NodeDep, install
 from microos.integrations.flask import Microos
 from tests.integrations.django_project import configure_django
@@ -121,7 +122,7 @@ def wsgi_auth_middleware() -> Iterator[Get]:
 @contextmanager
 def django(serve: Callable[[], Get]) -> Iterator[Get]:
     configure_django()
-    project = override_settings(ROOT_URLCONF=__name__, MIDDLEWARE=[], ALLOWED_HOSTS=["*"])
+    project = override_settings(ROOT_URLCONF=__name__, MIDDLEWARE=[MIDDLEWARE], ALLOWED_HOSTS=["*"])
     with project, blocking.open(settings=SETTINGS):
         yield serve()
 
