@@ -109,7 +109,7 @@ class _RunningHook:
         run = run_async if isasyncgenfunction(function) else run_sync
         run.__qualname__ = function.__qualname__  # For the adapter's error message.
         self._run: Callable[[], Awaitable[None]] = runner.adapter.adapt(
-            runner.scoped(run), is_handler=False
+            runner.decorated(run), is_handler=False
         )
 
     async def start(self) -> None:

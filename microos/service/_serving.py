@@ -72,7 +72,7 @@ from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 
 Function = Callable[..., Awaitable[Any]]
 
-handler_scopes: list[Callable[[Callable[..., Any]], Callable[..., Any]]] = []
+handler_decorators: list[Callable[[Callable[..., Any]], Callable[..., Any]]] = []
 """Decorators that a framework applies to every handler, task and hook of this process's nodes.
 
 Unlike middleware, they run in the function's own thread, where Django keeps its connections.
@@ -94,11 +94,11 @@ class HandlerRunner(NamedTuple):
     to_failure: Callable[[BaseException], Exception | SystemExit] = _exit_as_failure
     """Converts a handler's `BaseException` into the failure to report, or re-raises it."""
 
-    def scoped(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a function in the `handler_scopes`, unless it belongs to a built-in service."""
+    def decorated(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Apply the `handler_decorators`, unless the function belongs to a built-in service."""
         if self.node is not None:
-            for wrap in handler_scopes:
-                function = wrap(function)
+            for decorate in handler_decorators:
+                function = decorate(function)
         return function
 
 
@@ -257,12 +257,12 @@ def _bind(
     adapt = partial(adapter.adapt, is_handler=not endpoint.is_task)
     if endpoint.yields:
         send_all = _send_async_items if is_coroutine else _send_items
-        handler = adapt(runner.scoped(partial(send_all, endpoint.invoke)), has_streams=True)
+        handler = adapt(runner.decorated(partial(send_all, endpoint.invoke)), has_streams=True)
     else:
-        handler = adapt(runner.scoped(endpoint.invoke), has_streams=has_streams)
+        handler = adapt(runner.decorated(endpoint.invoke), has_streams=has_streams)
     # Fast path: without middleware or streams, decode the arguments, run the handler and encode the
     # result in a single hop to the application's thread.
-    serve = adapt(runner.scoped(partial(_serve_async if is_coroutine else _serve, endpoint)))
+    serve = adapt(runner.decorated(partial(_serve_async if is_coroutine else _serve, endpoint)))
     decode = adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
     decode_keyed = adapter.adapt(partial(_keyed_async if is_coroutine else _keyed, endpoint))
     keyword_only = endpoint.keyword_only
@@ -456,8 +456,9 @@ def _bind(
             except BaseException as error:
                 cause = error if isinstance(error, Exception) else runner.to_failure(error)
                 failure = boundary.error_for_caller(endpoint, cause)
-                is_logged = failure is not unwrap_group(cause) and not endpoint.is_task
-                if is_logged and sentry.is_active():
+                # A rejection reaches the caller as it is, and a task's attempt reports itself.
+                is_for_caller = failure is unwrap_group(cause)
+                if not is_for_caller and not endpoint.is_task and sentry.is_active():
                     await sentry.report(name, unwrap_group(cause), _sentry_tags(failure))
                 if has_application_errors(failure):
                     await runner.adapter.run_function(partial(capture, failure))
@@ -526,7 +527,7 @@ def _bind_function(
     clock: Clock,
 ) -> Function:
     runner = application if iscoroutinefunction(declared.function) else threads
-    function = runner.adapter.adapt(runner.scoped(declared.function), is_handler=False)
+    function = runner.adapter.adapt(runner.decorated(declared.function), is_handler=False)
 
     async def run(*arguments: Any) -> Any:
         # Make `current_node()` available, and propagate the timeout to nested calls.

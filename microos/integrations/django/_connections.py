@@ -16,15 +16,15 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import close_old_connections, connections, reset_queries
 
 from microos.integrations.django import _testing
-from microos.service._serving import handler_scopes
+from microos.service._serving import handler_decorators
 
 _thread = threading.local()
 
 
 def manage_connections() -> None:
     """Apply this module to the functions of every node that opens from now on."""
-    if _with_connections not in handler_scopes:
-        handler_scopes.append(_with_connections)
+    if _with_connections not in handler_decorators:
+        handler_decorators.append(_with_connections)
 
 
 def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
