@@ -91,12 +91,22 @@ def call_in_worker(function: Callable[[], object]) -> None:
     """Call a function now or, if this server has yet to fork its workers, in each of them."""
     if (postponed := _postponed.get()) is not None:
         postponed.append(function)
-    elif getattr(sys.modules.get("uwsgi"), "worker_id", lambda: 1)() == 0:
+    elif _is_uwsgi_master():
         import_module("uwsgidecorators").postfork(function)
-    elif _local_of_arbiter("self") is not None and _local_of_arbiter("worker") is None:
+    elif _is_gunicorn_master():
         os.register_at_fork(after_in_child=partial(_call_when_loaded, function))
     else:
         function()
+
+
+def _is_uwsgi_master() -> bool:
+    uwsgi = sys.modules.get("uwsgi")
+    return uwsgi is not None and hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0
+
+
+def _is_gunicorn_master() -> bool:
+    # A worker inherits the arbiter's stack, but there it ends in `spawn_worker`.
+    return _local_of_arbiter("self") is not None and _local_of_arbiter("worker") is None
 
 
 def _call_when_loaded(function: Callable[[], object]) -> None:

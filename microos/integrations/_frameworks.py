@@ -109,7 +109,7 @@ def process_node() -> Any:
 async def awaitable_node() -> Any:
     """Return the application's node with the asyncio API, which works in any event loop.
 
-    The node must have been opened by the Django app or for an asyncio application.
+    A node from `microos.blocking` has no such API, and is returned with the blocking one.
     """
     import asyncio  # Threaded applications don't need it.
 

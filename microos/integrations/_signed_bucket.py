@@ -29,8 +29,10 @@ _SIGNATURE_BYTES = 32
 PAYLOAD_MAX = limits.KV_VALUE_MAX - _SIGNATURE_BYTES - 16
 """The largest payload that fits into a value, allowing for the codec's header."""
 
-_DELETED, _DELETED_TTL = b"", 0.001
+_DELETED = b""
 """An update can't remove a key, so it writes this marker, which expires immediately."""
+
+_DELETED_TTL = 0.001
 
 
 class _DeclinedError(Exception):
@@ -140,7 +142,8 @@ class SignedBucket:
         if value is None or value == _DELETED:
             return None
         if isinstance(value, bytes):
-            signature, payload = value[:_SIGNATURE_BYTES], value[_SIGNATURE_BYTES:]
+            signature = value[:_SIGNATURE_BYTES]
+            payload = value[_SIGNATURE_BYTES:]
             for secret in self._secret_keys():
                 if hmac.compare_digest(signature, self._signature(key, payload, secret)):
                     return payload

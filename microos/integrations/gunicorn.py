@@ -29,6 +29,6 @@ def post_worker_init(worker: object) -> None:
     """
     # An ASGI application opens its node later, in its lifespan.
     if not (nodes or lazy_nodes or "microos.integrations.starlette" in sys.modules):
-        process_node()  # Django's backends need no explicit node.
+        process_node()  # The cache and rate limit backends work without an explicit node.
     for node in list(lazy_nodes):
         open_if_available(node)

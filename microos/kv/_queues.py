@@ -33,7 +33,6 @@ class BucketQueues:
         self._expiry = expiry
         self._indexes = kv.bucket(bucket, _Index)
         self._messages = kv.bucket(bucket, bytes)
-        self._values = kv.bucket(bucket)
 
     async def put(self, name: str, message: bytes, capacity: int) -> bool:
         """Append a message, or return False if the queue holds `capacity` messages already."""
@@ -79,5 +78,4 @@ class BucketQueues:
 
     async def clear(self) -> None:
         """Empty all queues."""
-        async for key, _ in self._values.scan():
-            await self._values.delete(key)
+        await self._messages.delete_many(await self._messages.list_keys())  # And the indexes.

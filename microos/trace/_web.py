@@ -93,7 +93,10 @@ def request_span(
 
 
 def _django_route(path: str) -> str | None:
-    """Resolve the path again, because Django doesn't expose the match outside of its request."""
+    """Resolve the path, for a request that a Django middleware has responded to before its view.
+
+    This also serves our own middleware around a Django handler, which can't see the match.
+    """
     if "django.urls" in sys.modules:
         with suppress(Exception):  # No pattern matches, or Django is imported but not configured.
             return f"/{sys.modules['django.urls'].resolve(path).route}"

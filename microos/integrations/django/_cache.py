@@ -101,7 +101,7 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         """Set a key's timeout, and return whether the key exists."""
         name = self._stored_key(key, version)
         with self._outage_policy():
-            return self._bucket.replace(name, bytes, self._ttl(timeout)) is not None
+            return self._bucket.replace(name, lambda same: same, self._ttl(timeout)) is not None
         return False
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:

@@ -45,7 +45,9 @@ def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
             try:
                 return await function(*arguments)
             finally:
-                if context in SyncToAsync.context_to_thread_executor:  # It has used its thread.
+                # The context's thread, if it has started one, ends with the context. Even a
+                # persistent connection must therefore be closed.
+                if context in SyncToAsync.context_to_thread_executor:
                     await sync_to_async(_close_all)()
 
     return run_async if iscoroutinefunction(function) else run

@@ -78,5 +78,6 @@ def _on_commit_of_all(function: Callable[[], object]) -> None:
         if not waiting:
             function()
 
-    for alias in sorted(waiting):  # Without a transaction, the callback changes the set at once.
+    # Iterate over a copy, because outside of a transaction, `on_commit` calls back immediately.
+    for alias in sorted(waiting):
         connections[alias].on_commit(partial(note_commit, alias))
