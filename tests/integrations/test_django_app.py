@@ -201,6 +201,21 @@ def test_handlers_and_tasks_give_their_connections_back(
     assert "Traceback" not in site.log
 
 
+@pytest.mark.parametrize("database", ["pool", "persistent"])
+def test_forked_workers_inherit_no_connection_from_the_system_checks(
+    database: str, site: Site, postgresql: str
+) -> None:
+    site.use_postgresql(postgresql)
+    site.variables |= {"DATABASE": database, "QUERY_ON_IMPORT": "1"}
+    site.start("gunicorn mysite.wsgi --preload")
+    site.wait_ready()
+
+    (imported,) = site.path.glob("imported-*")
+    with site.client() as client:
+        used = {f"imported-{client.get('/backend').json()}" for _ in range(3)}
+    assert imported.name not in used
+
+
 def test_tests_get_a_private_cluster_however_they_are_launched(site: Site) -> None:
     site.start("gunicorn mysite.wsgi")
     site.wait_ready()

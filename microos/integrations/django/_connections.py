@@ -27,6 +27,15 @@ def manage_connections() -> None:
         handler_decorators.append(_with_connections)
 
 
+def disconnect() -> None:
+    """Close this thread's connections and their pools, which forked workers would share."""
+    for connection in connections.all(initialized_only=True):
+        if connection.connection is not None:  # In an event loop, even an idle `close` would raise.
+            connection.close()
+        if hasattr(connection, "close_pool"):
+            connection.close_pool()
+
+
 def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def run(*arguments: Any) -> Any:

@@ -24,6 +24,7 @@ from microos._security.web_request import serving_request
 from microos._telemetry.span_recorder import RecordedSpan
 from microos.http._probes import PATHS, run_probe
 from microos.integrations._frameworks import open_if_available, process_node
+from microos.integrations.django._connections import disconnect
 from microos.integrations.django._node import close_node, is_called_by, project_node
 from microos.integrations.django._project import project_options
 from microos.trace._web import (
@@ -87,7 +88,10 @@ def _start_server() -> None:
     if not project_node._command:  # Commands run the checks themselves.
         # An error raises `SystemCheckError`. Warnings are left to `manage.py check`.
         call_command("check", stdout=StringIO(), stderr=StringIO())
-    project_node.close()  # A server that preloads the project is about to fork.
+    # A server that preloads the project is about to fork. The checks have imported the views and
+    # the tasks, which may have used the cache or run a query.
+    project_node.close()
+    disconnect()
     app_server.call_in_worker(_start_worker)
 
 

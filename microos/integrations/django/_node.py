@@ -74,7 +74,7 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         return "serve" in self._command
 
     def _is_test(self) -> bool:
-        return self._command == "test" or current_test_run() is not None
+        return self._command in ("test", "testserver") or current_test_run() is not None
 
     def _serve(self, *, has_project_services: bool) -> bool:
         """Make this process a server or a worker, and return False if it already was one."""

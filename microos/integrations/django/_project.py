@@ -11,7 +11,7 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings as django_settings
-from django.utils.module_loading import module_has_submodule
+from django.utils.module_loading import import_string, module_has_submodule
 
 from microos._base.fields import TABLES
 from microos.errors import SettingsError
@@ -128,7 +128,16 @@ def declared_services() -> list[Service]:
 
 
 def task_backend_aliases() -> list[str]:
-    """Return the entries of `TASKS` that name our backend."""
+    """Return the entries of `TASKS` that name our backend, or a subclass of it."""
     configured = getattr(django_settings, "TASKS", {})
-    backend = f"{APP}.MicroosTaskBackend"
-    return [alias for alias, each in configured.items() if each.get("BACKEND") == backend]
+    return [alias for alias, each in configured.items() if _is_task_backend(each.get("BACKEND"))]
+
+
+def _is_task_backend(path: object) -> bool:
+    if path == f"{APP}.MicroosTaskBackend":
+        return True  # Even if its extra is missing, which the system check then reports.
+    try:
+        backend = import_string(str(path))
+    except ImportError:
+        return False  # Django reports this.
+    return any(each.__module__.startswith(APP) for each in getattr(backend, "__mro__", ()))

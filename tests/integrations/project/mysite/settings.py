@@ -29,7 +29,7 @@ TASKS = {
         "OPTIONS": json.loads(os.environ.get("TASK_OPTIONS", "{}")),
     },
     "patient": {
-        "BACKEND": "microos.integrations.django.MicroosTaskBackend",
+        "BACKEND": "mysite.backends.CustomBackend",
         "OPTIONS": {"ATTEMPTS": 3, "BACKOFF": 0},
     },
 }

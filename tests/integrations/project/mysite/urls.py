@@ -1,3 +1,6 @@
+import os
+from pathlib import Path
+
 from django.core.cache import cache
 from django.db import transaction
 from django.http import JsonResponse
@@ -6,6 +9,9 @@ from orders import tasks
 
 import microos
 from microos.integrations.django import enqueue_on_commit, node
+
+if "QUERY_ON_IMPORT" in os.environ:
+    Path(f"imported-{tasks.backend_pid()}").touch()
 
 
 def respond(value):
@@ -46,6 +52,7 @@ def trace(request, id):
 
 
 urlpatterns = [
+    path("backend", lambda request: respond(tasks.backend_pid())),
     path("sync", sync_view),
     path("async", async_view),
     path("orders/<int:number>", order),
