@@ -98,6 +98,7 @@ class Folder:
             **environment_with().variables,
             "MICROOS_NODE": node,
             "PYTHONPATH": str(path),
+            "UVICORN_TIMEOUT_WORKER_HEALTHCHECK": "60",  # It would kill a worker that is slow.
         }
         self._started: list[subprocess.Popen[bytes]] = []
 
