@@ -203,7 +203,7 @@ PRIVATE_ACCESSES = {
     # A lazy node forwards every name without an underscore to the node, so its own attributes
     # need one.
     "microos.http._guard": {"_opened"},
-    "microos.integrations._frameworks": {"_node", "_opened"},
+    "microos.integrations._frameworks": {"_node"},
     "microos.integrations.flask": {"_node"},
 }
 
