@@ -194,6 +194,12 @@ class _TaskProcess:
                 from microos._execution.portal.event_loop import run_beside_asyncio
 
                 run_beside_asyncio(serve)
+            elif application.front_end == "background":
+                from microos._execution.portal import background_loop
+
+                with background_loop.loop_in_thread() as loop:
+                    front_end = background_loop.BackgroundFrontEnd
+                    trio.run(serve, lambda portal, threads: front_end(portal, loop, threads))
             elif application.front_end == "trio":
                 trio.run(serve, same_loop_adapter)
             else:

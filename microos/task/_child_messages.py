@@ -50,7 +50,7 @@ class ChildApplication:
     services: list[ChildService]
     middleware: bytes
     """A pickled list, which can only be loaded once the application can be imported."""
-    front_end: Literal["asyncio", "threads", "trio"]
+    front_end: Literal["asyncio", "background", "threads", "trio"]
     preparation: dict[str, object]
     """The argument for `multiprocessing.spawn.prepare`, which imports the main module if needed."""
     uses_django: bool

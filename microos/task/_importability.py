@@ -58,9 +58,11 @@ def describe_application(
     )
 
 
-def _front_end_of(adapter: Adapter) -> Literal["asyncio", "threads", "trio"]:
+def _front_end_of(adapter: Adapter) -> Literal["asyncio", "background", "threads", "trio"]:
     if isinstance(adapter, SameLoopAdapter):
         return "trio"
+    if getattr(adapter, "follows_caller", False):
+        return "background"
     return "threads" if isinstance(adapter, BlockingFrontEnd) else "asyncio"
 
 

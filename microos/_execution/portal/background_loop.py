@@ -40,7 +40,7 @@ def loop_in_thread() -> Iterator[asyncio.AbstractEventLoop]:
         thread.join(CANCEL_TIMEOUT)
 
 
-class _BackgroundFrontEnd(AsyncioFrontEnd):
+class BackgroundFrontEnd(AsyncioFrontEnd):
     """The front end of an application that mixes threads with event loops of its own."""
 
     follows_caller = True
@@ -59,6 +59,6 @@ async def open_with_background_loop(  # det: closed by its own `async with`
     """Run a node whose `async def` functions have an event loop to themselves."""
     # Starting and joining the thread blocks trio, but the node isn't running at either time.
     with loop_in_thread() as loop:
-        manager = open_node(lambda portal, threads: _BackgroundFrontEnd(portal, loop, threads))
+        manager = open_node(lambda portal, threads: BackgroundFrontEnd(portal, loop, threads))
         async with manager as node:
             yield node

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import django
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connection
 
@@ -126,6 +126,14 @@ def describe(*args, **kwargs):
 @task(queue_name="bulk.mail")
 async def count_groups():
     return await Group.objects.acount()
+
+
+@task
+def double_in_both_ways():
+    async def in_loop():
+        return await microos.current_node().call(double, 2)
+
+    return [microos.current_node().call(double, 1), async_to_sync(in_loop)()]
 
 
 @task

@@ -48,6 +48,9 @@ class BackendChecks:
         result = finished(async_to_sync(tasks.count_groups.aenqueue)())
         expect.assertEqual((result.return_value, result.task.queue_name), (0, "bulk.mail"))
 
+    def check_that_a_child_gets_the_api_that_suits_its_code(self):
+        expect.assertEqual(finished(tasks.double_in_both_ways.enqueue()).return_value, [2, 4])
+
     def check_errors(self):
         (error,) = finished(tasks.decline.enqueue()).errors
         expect.assertIs(error.exception_class, tasks.DeclinedError)
