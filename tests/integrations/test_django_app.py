@@ -72,7 +72,7 @@ def test_a_server_serves_before_its_first_request_and_finishes_its_tasks(
     process = site.start(server)
     wait_for(site, "ticked")
 
-    report = json.loads(site.run("python -m django visit"))
+    report = json.loads(site.run("python -m django observer"))
     assert report == {"is_client": True, "is_worker": False, "has_master": False}
     wait_for(site, "lingering")
     site.stop(process)
@@ -237,6 +237,30 @@ def test_a_command_can_enqueue_while_the_server_is_stopped(site: Site) -> None:
     site.start("gunicorn mysite.wsgi")
 
     wait_for(site, "shipped")
+
+
+MOUNTED = """
+from starlette.applications import Starlette
+from microos.integrations.starlette import install
+from mysite.asgi import application as site
+from orders.tasks import orders
+
+application = Starlette()
+application.mount("/", site)
+install(application, orders)
+"""
+
+
+@pytest.mark.parametrize("name", ["application", "site"])
+def test_a_process_that_also_imports_starlette_has_one_node(name: str, site: Site) -> None:
+    site.variables |= environment_with(*REQUIREMENTS, "microos[http]").variables
+    site.write({"mounted.py": MOUNTED})
+    site.start(f"uvicorn mounted:{name}")
+    site.wait_ready()
+
+    with site.client() as client:
+        assert len(client.get("/instances").json()) == 1
+    assert "Traceback" not in site.log
 
 
 LAZY = "import microos.blocking\nnode = microos.blocking.lazy()\n"

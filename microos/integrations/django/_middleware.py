@@ -48,13 +48,11 @@ class NodeMiddleware:
             markcoroutinefunction(self)
         connect_exception_signals()
         self._is_for_a_server = _is_for_a_server()
-        # Any command may happen to import wsgi.py, so only `runserver` and the like start here.
-        may_start = not project_node._command or project_node._is_server_command()
-        if self._is_for_a_server and may_start and not project_node._is_serving:
+        if self._is_for_a_server and _is_surely_a_server() and not project_node._is_serving:
             _start_server()
 
     def __call__(self, request: HttpRequest) -> Any:
-        if self._is_for_a_server and not project_node._is_serving:
+        if self._is_for_a_server and not (project_node._is_serving or project_node._is_replaced()):
             _start_worker()  # The request proves that this process is a server after all.
         if self._is_async:
             return self._respond_async(request)
@@ -78,9 +76,15 @@ def _is_for_a_server() -> bool:
     """Return whether the handler that is being created is one that a web server would call."""
     if not is_called_by(WSGIHandler.__init__, ASGIHandler.__init__):
         return False  # The test client has a handler too, and so do page previews.
-    if "microos.integrations.starlette" in sys.modules:
-        return False  # Django is mounted in an application that opens the node in its lifespan.
     return not (project_node._is_test() or lazy_substitutes)
+
+
+def _is_surely_a_server() -> bool:
+    """Return whether the node can open now. Otherwise, the first request decides."""
+    if "microos.integrations.starlette" in sys.modules:
+        return False  # Django may be mounted in an application that opens a node in its lifespan.
+    # Any command may happen to import wsgi.py.
+    return not project_node._command or project_node._is_server_command()
 
 
 def _start_server() -> None:

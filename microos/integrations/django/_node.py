@@ -15,6 +15,7 @@ set up gets a node that serves nothing. `_serve` replaces that node.
 from __future__ import annotations
 
 import concurrent.futures.thread  # noqa: F401 - its exit hook must be registered before ours
+import re
 import sys
 import threading
 from collections.abc import Callable
@@ -28,7 +29,7 @@ from django.core.management import ManagementUtility
 
 from microos import blocking
 from microos._base.test_runs import current_test_run
-from microos._execution.current_node import lazy_nodes, lazy_substitutes
+from microos._execution.current_node import lazy_nodes, lazy_substitutes, nodes
 from microos._execution.portal.background_loop import open_with_background_loop
 from microos._execution.portal.front_ends import front_ends_of
 from microos._execution.portal.node_thread import NodeThread
@@ -71,7 +72,7 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
 
     def _is_server_command(self) -> bool:
         """Return whether the command is `runserver`, or a variant such as `runserver_plus`."""
-        return "serve" in self._command
+        return re.search(r"^run.*server|(^|_)server?(_|$)", self._command) is not None
 
     def _is_test(self) -> bool:
         return self._command in ("test", "testserver") or current_test_run() is not None
@@ -90,12 +91,18 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         if lazy_substitutes:
             # The child may still be importing the project, so we can't ask for a service by name.
             return next(iter(lazy_substitutes.values()))()
+        if self._is_replaced():
+            return blocking.current_node()
         if self._is_incomplete_for_test():
             self.close()
         latest = self._latest
         if self._node is None and latest is not None and not front_ends_of(latest).portal.has_ended:
             return latest  # It is draining, and its tasks' threads mustn't open a second node.
         return super()._opened()
+
+    def _is_replaced(self) -> bool:
+        """Return whether the process has opened a node itself, for example with `install`."""
+        return bool(nodes) and self._node is None and not self._is_serving
 
     def _is_incomplete_for_test(self) -> bool:
         """Return whether the node opened before setup ended, or before a test overrode `TASKS`."""
@@ -160,7 +167,8 @@ def _block(settings: Settings, services: list[Service], *, is_test: bool = False
     def for_threads(opened: Node) -> Any:
         store = features_of(opened).task_store
         if is_test:
-            store.after_enqueue = _testing.run_within_test
+            served = {each.endpoint.name for each in features_of(opened).host.tasks()}
+            store.after_enqueue = partial(_testing.run_within_test, served)
         if settings.data_dir is not None and settings.data_dir.is_absolute():
             # The server has the same settings, so it will find what the first `migrate` enqueues.
             store.is_stray = lambda: False

@@ -9,6 +9,7 @@ handler.
 from __future__ import annotations
 
 import threading
+from collections.abc import Collection
 from typing import Any
 from weakref import WeakSet
 
@@ -18,6 +19,7 @@ from django.db.backends.signals import connection_created
 
 from microos._base.exceptions import ORIGIN
 from microos.errors import RejectedError
+from microos.integrations._frameworks import logger
 from microos.settings import Settings
 from microos.task._current import running_attempt
 from microos.task._record import FINISHED
@@ -26,8 +28,8 @@ from microos.task._tasks import TaskHandle
 POLL_INTERVAL = 0.005
 """Seconds between checks of whether a task has run."""
 
-START_TIMEOUT = 5.0
-"""Seconds to wait for a task to start. It may have no worker, or be held back by a limit."""
+START_TIMEOUT = 30.0
+"""Seconds to wait for a task to start, because its `rate` or `concurrency` may hold it back."""
 
 _main_connections: WeakSet[Any] = WeakSet()
 """The connections of the main thread, in which tests run."""
@@ -97,15 +99,20 @@ def return_connections() -> None:
         borrowed.dec_thread_sharing()
 
 
-async def run_within_test(handle: TaskHandle[Any]) -> None:
-    """In a `TestCase`, wait until a task that is due has made its first attempt."""
+async def run_within_test(served: Collection[str], handle: TaskHandle[Any]) -> None:
+    """In a `TestCase`, wait until a task that is due has made its first attempt.
+
+    Args:
+        served: The names of the project's tasks. Those of other applications never start.
+    """
     transactions = _test_transactions()
-    if not transactions:
+    if not transactions or (await handle.status()).name not in served:
         return
     _transactions[handle.id] = next(iter(transactions.values()))[-1]
     give_up_at = trio.current_time() + START_TIMEOUT
     while (state := (await handle.status()).state) in ("queued", "running"):
         if state == "queued" and trio.current_time() > give_up_at:
+            logger.warning("task %s hasn't started, so the test continues without it", handle.id)
             return
         await trio.sleep(POLL_INTERVAL)
     if state in FINISHED:
