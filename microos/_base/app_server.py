@@ -131,21 +131,43 @@ def _local_of_arbiter(name: str) -> Any:
     return None
 
 
-def call_before_termination(function: Callable[[], object]) -> None:
-    """Keep SIGTERM from killing this server before a function has run, as `atexit` would run it.
+def call_when_worker_exits(function: Callable[[], object]) -> None:
+    """If gunicorn is booting this worker, call a function after the `worker_exit` hook.
 
-    uvicorn ends by restoring the handler that it found, and raising the signal again.
+    Stopping a node takes threads, which Python 3.12.0 to 3.12.2 refuse to start once the
+    interpreter is exiting. This hook runs before that.
     """
-    server = _signal_receiver()
-    if hasattr(server, "should_exit"):
-        shut_down = server.shutdown
+    worker = _local_of_arbiter("worker")
+    if worker is None:
+        return
+    configured_hook = worker.cfg.worker_exit
+
+    def worker_exit(arbiter: object, exiting: object) -> None:
+        try:
+            configured_hook(arbiter, exiting)
+        finally:
+            function()
+
+    worker.cfg.set("worker_exit", worker_exit)
+
+
+def call_before_termination(function: Callable[[], object]) -> None:
+    """Call a function once this server has stopped, before the interpreter begins to exit.
+
+    With other servers than gunicorn and uvicorn, this only keeps SIGTERM from skipping the exit
+    hooks, so the caller must register the function there as well.
+    """
+    call_when_worker_exits(function)
+    if (uvicorn := sys.modules.get("uvicorn.server")) is not None:
+        # We change the class, because uvicorn may load the application before it has a server.
+        shut_down = uvicorn.Server.shutdown
 
         async def shut_down_and_call(*arguments: Any, **options: Any) -> None:
             await shut_down(*arguments, **options)
             await sys.modules["asyncio"].to_thread(function)
 
-        server.shutdown = shut_down_and_call
-    elif signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        uvicorn.Server.shutdown = shut_down_and_call
+    if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         with suppress(ValueError):  # Only the main thread can set a handler.
             signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 

@@ -94,7 +94,7 @@ class ValueWriter:
             return self.write(value, shape, is_ambiguous=True)
         if isinstance(value, msgspec.msgpack.Ext) and self._format == "msgpack":
             return value
-        remedy = "did you forget an `await`?" if hasattr(value, "cr_frame") else SUPPORTED
+        remedy = _remedy_for(type(value))
         raise InvalidValueError(f"{type(value).__name__} objects cannot be encoded; {remedy}")
 
     def _union(self, value: Any, shape: Shape) -> Any:
@@ -419,3 +419,16 @@ def _is_equal(before: Any, after: Any) -> bool:
         return bool(before == after or (before != before and after != after))
     except (ArithmeticError, ValueError):  # Signaling NaNs and NumPy arrays cannot be compared.
         return True
+
+
+def _remedy_for(cls: type) -> str:
+    """Say what to use in place of an object that can't be encoded."""
+    if hasattr(cls, "cr_frame"):
+        return "did you forget an `await`?"
+    if hasattr(cls, "pk"):
+        return "use the row's primary key instead"
+    if hasattr(cls, "read"):
+        return "use the file's contents instead, or save the file and use its name"
+    if cls.__module__ == "django.utils.functional":
+        return "use a plain value instead, such as request.user.pk or str(text)"
+    return SUPPORTED

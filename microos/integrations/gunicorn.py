@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 
+from microos._base.app_server import call_when_worker_exits
 from microos._base.exports import dir_of_exports
 from microos._execution.current_node import lazy_nodes, nodes
 from microos.integrations._frameworks import open_if_available, process_node
@@ -31,4 +32,5 @@ def post_worker_init(worker: object) -> None:
     if not (nodes or lazy_nodes or "microos.integrations.starlette" in sys.modules):
         process_node()  # The cache and rate limit backends work without an explicit node.
     for node in list(lazy_nodes):
+        call_when_worker_exits(node.close)
         open_if_available(node)

@@ -36,7 +36,6 @@ from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit
 from microos._endpoints.remote import DECLARATION
 from microos._security.access import check_scope_name
-from microos._values.times import is_datetime_type
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
 from microos.event._record import Event
 from microos.event._topic import (
@@ -49,7 +48,7 @@ from microos.monitor._checks import HealthCheck
 from microos.service._current import Resource
 from microos.sync._leader_task import LeaderTask
 from microos.task._cron import CronSchedule
-from microos.task._function import TaskEndpoint, TaskExecutor, TaskOptions
+from microos.task._function import TaskEndpoint, TaskExecutor, TaskOptions, takes_tick
 
 V = TypeVar("V")
 """The value that a lifespan hook yields."""
@@ -578,8 +577,8 @@ class Service:
         """Return a decorator that declares a task and enqueues it on a schedule.
 
         Each tick is enqueued once in the whole cluster, and then runs at least once, like any other
-        task. The function takes either no arguments or the tick, as a `datetime` in UTC. Requires
-        the `cron` extra.
+        task. If the function's first parameter is annotated as `datetime`, it receives the tick, in
+        UTC. Any other parameters need defaults. Requires the `cron` extra.
 
         Args:
             expression: A crontab(5) expression, `MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK`,
@@ -599,7 +598,7 @@ class Service:
             executor: As for `task`. Defaults to `"process"`.
 
         Raises:
-            TypeError: If the function isn't a valid task, or has other parameters.
+            TypeError: If the function isn't a valid task, or has other required parameters.
             ValueError: If the expression, the time zone or another option is invalid.
             ImportError: If the `cron` extra isn't installed.
 
@@ -626,14 +625,12 @@ class Service:
 
         def declare(function: H) -> H:
             endpoint = TaskEndpoint(self.name, function, options)
-            kinds = [each.kind for each in endpoint.parameters]
-            is_positional = all(
-                p.kind < p.KEYWORD_ONLY for p in signature(function).parameters.values()
-            )
-            if len(kinds) > 1 or not all(map(is_datetime_type, kinds)) or not is_positional:
+            others = endpoint.parameters[1:] if takes_tick(endpoint) else endpoint.parameters
+            if required := [each.name for each in others if each.required]:
                 raise TypeError(
-                    f"{endpoint.name}: a cron task takes no parameters, or only a positional one "
-                    "for the tick (datetime)"
+                    f"{endpoint.name}: a schedule has no value for the parameter {required[0]!r}; "
+                    "give it a default, or, to receive the tick, make it the first positional "
+                    "parameter and annotate it as datetime"
                 )
             self._declare(endpoint)
             self._schedules.append((endpoint, schedule))

@@ -31,6 +31,7 @@ from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 from microos.sync._lock import Lease
 from microos.task._commands import Verdict
 from microos.task._cron import CronExpression, CronSchedule
+from microos.task._function import takes_tick
 from microos.task._inspector import TaskInspector
 from microos.task._machine import TaskMachine
 from microos.task._record import TIME_MAX
@@ -162,7 +163,7 @@ class _Ticker:
     async def _enqueue(self, command: AdvanceSchedule, tick: float) -> Verdict:
         time = to_datetime(tick)
         id = f"{self._name}@{time:%Y-%m-%dT%H:%M:%SZ}"
-        arguments = self._endpoint.encode((time,) if self._endpoint.parameters else ())
+        arguments = self._endpoint.encode((time,) if takes_tick(self._endpoint) else ())
         with self._kernel.telemetry.recorder.span("publish", self._name, {"task": id}) as span:
             run = ScheduledRun(id, arguments, span.encode_event_context())
             return await self._commit(msgspec.structs.replace(command, run=run))

@@ -14,6 +14,7 @@ from microos._base.backoff import Backoff
 from microos._cluster.calls.incoming import Handler
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.types import is_async
+from microos._values.times import is_datetime_type
 from microos.errors import LimitError
 from microos.task._commands import FunctionSpec
 from microos.task._current import RETRY_DELAY_MAX, running_attempt
@@ -137,6 +138,14 @@ class TaskEndpoint(Endpoint):
         else:
             running.note_result(data)
         return b""
+
+
+def takes_tick(endpoint: Endpoint) -> bool:
+    """Return whether a schedule passes its tick to this function, as the first argument."""
+    if not endpoint.parameters:
+        return False
+    first = endpoint.parameters[0]
+    return is_datetime_type(first.kind) and not first.is_keyword_only
 
 
 def _noting_return(invoke: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:

@@ -182,6 +182,28 @@ def test_a_slow_run_skips_the_next_tick_unless_overlap_is_allowed(overlap: str, 
     run_cluster(scenario, 1, services=shop.services)
 
 
+def test_a_schedule_leaves_other_parameters_to_their_defaults_and_to_callers() -> None:
+    runs: set[tuple[object, ...]] = set()
+    shop = Service("shop")
+
+    @shop.cron("*/10 * * * * *")
+    async def refresh(user: int | None = None, *, force: bool = False) -> None:
+        runs.add(("refresh", user, force))
+
+    @shop.cron("*/10 * * * * *")
+    async def report(tick: datetime, days: int = 7) -> None:
+        runs.add(("report", tick.second % 10, days))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].tasks.enqueue(refresh, 5, force=True)
+        await cluster.sleep(25.0)
+
+        assert runs == {("refresh", None, False), ("refresh", 5, True), ("report", 0, 7)}
+
+    run_cluster(scenario, 1, services=lambda number: [shop])
+
+
 def test_a_mistake_in_a_declaration_fails_at_import_time() -> None:
     shop: Any = Service("shop")
 
@@ -197,5 +219,5 @@ def test_a_mistake_in_a_declaration_fails_at_import_time() -> None:
         shop.cron("0 3 * * *", catch_up=0)
     with pytest.raises(TypeError, match="requires a cron expression"):
         shop.cron(report)
-    with pytest.raises(TypeError, match="no parameters, or only"):
+    with pytest.raises(TypeError, match="no value for the parameter 'day'; give it a default"):
         shop.cron("0 3 * * *")(report)

@@ -2,8 +2,10 @@ from contextlib import suppress
 
 from django.contrib.auth.models import Group
 from django.core.cache import cache
+from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
+from django.utils.functional import SimpleLazyObject
 
 import microos
 from microos.integrations.django import _testing, enqueue_on_commit, node
@@ -47,6 +49,15 @@ class InTransactionTest(TestCase):
         result.refresh()
 
         self.assertEqual((seen, result.status), (["SUCCESSFUL"], "SUCCESSFUL"))
+
+    def test_an_argument_that_celery_would_pickle_gets_advice(self):
+        for argument, advice in (
+            (Group(name="mine"), "primary key"),
+            (SimpleUploadedFile("orders.csv", b""), "save the file"),
+            (SimpleLazyObject(Group), "request.user.pk"),
+        ):
+            with self.assertRaisesRegex(TypeError, advice):
+                enqueue_on_commit(tasks.ship, argument)
 
     def test_a_task_does_not_outlive_its_test(self):
         with transaction.atomic():
