@@ -31,7 +31,8 @@ def decoders() -> list[tuple[Callable[[bytes], Any], Any]]:
         if not info.name.endswith("__main__"):
             module = import_module(info.name)
             for name, value in vars(module).items():
-                found += [(value, kind) for kind in _expected(name, value)]
+                if not type(value).__module__.startswith("django."):  # Its proxies need settings.
+                    found += [(value, kind) for kind in _expected(name, value)]
     return found
 
 
