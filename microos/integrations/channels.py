@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Coroutine, Mapping
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from microos._base import shared_state
 from microos._base.exports import dir_of_exports
@@ -65,11 +65,11 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         >>> CHANNEL_LAYERS = {"default": {"BACKEND": BACKEND, "CONFIG": {"capacity": 1000}}}
     """
 
-    extensions = ["groups", "flush"]  # noqa: RUF012  # The specification asks for a list.
+    extensions: ClassVar[list[str]] = ["groups", "flush"]
     """The optional parts of the specification that this layer implements."""
-    ChannelFull = exceptions.ChannelFull
+    ChannelFull: type[Exception] = exceptions.ChannelFull
     """The exception for a channel that is at its capacity."""
-    MessageTooLarge = exceptions.MessageTooLarge
+    MessageTooLarge: type[Exception] = exceptions.MessageTooLarge
     """The exception for a message whose encoded size exceeds 1,023 KiB."""
 
     def __init__(
