@@ -187,6 +187,8 @@ class LazyNode:
         self._node: Any = None
         self._latest: Any = None
         """The most recently opened node, even while it is closing."""
+        self._closing: Any = None
+        """The node that `close` is waiting for."""
         self._failure: Exception | None = None
         """The exception from the last attempt to open the node, if it failed."""
 
@@ -217,6 +219,8 @@ class LazyNode:
                 block, self._block, self._node = self._block, None, None
                 assert block is not None
                 block.__exit__(None, None, None)  # Re-raises the exception that stopped the node.
+            if self._node is None and self._closing is not None:
+                return self._closing  # The threads of its last tasks mustn't open a second node.
             if self._node is None:
                 try:
                     block = self._open_now()
@@ -244,9 +248,16 @@ class LazyNode:
     def close(self) -> None:
         """Stop this process's node if it is open. Using the proxy again reopens the node."""
         with self._lock:
-            block, self._block, self._node = self._block, None, None
-        if block is not None:
+            block = self._block
+            if block is None:
+                return
+            self._closing = self._node
+            self._block = None
+            self._node = None
+        try:
             block.__exit__(None, None, None)
+        finally:
+            self._closing = None
 
     def abort_shutdown(self) -> None:
         """Forward to `Node.abort_shutdown` if a node is open or closing. Never opens a node."""

@@ -422,8 +422,7 @@ async def put_with(things: Bucket[int], key: str, value: int, ttl: float) -> Non
 
 @pytest.mark.slow
 def test_ttl_does_not_depend_on_wall_clocks() -> None:
-    hour = 3600.0
-    ttl = 240.0
+    hour, ttl = 3600.0, 1200.0
     wan = Settings.wan()
     settings = replace(wan, kv=replace(wan.kv, compare_interval=60.0))
 

@@ -230,6 +230,19 @@ def test_tests_get_a_private_cluster_however_they_are_launched(site: Site) -> No
     assert site.run(f'python -m django shell -v 0 -c "{show}"') == "server\n"
 
 
+def test_without_a_data_directory_a_command_finds_the_server_or_fails(site: Site) -> None:
+    site.variables["OPTIONS"] = '{"DATA_DIR": null}'
+    show = "from django.core.cache import cache; print(cache.get('visits'))"
+    command = f'python -m django shell -v 0 -c "{show}"'
+
+    assert "NoMemberError" in site.run(command, status=1)
+    site.start("gunicorn mysite.wsgi")
+    site.wait_ready()
+    with site.client() as client:
+        client.get("/visits")
+    assert site.run(command) == "1\n"
+
+
 def test_a_command_can_enqueue_while_the_server_is_stopped(site: Site) -> None:
     enqueue = "import orders.tasks as t; t.node.tasks.enqueue(t.ship, 7)"
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import pytest
 import trio
@@ -202,6 +202,27 @@ def test_a_forked_process_keeps_neither_port_nor_data_directory() -> None:
     assert "is being used in" in printed
     assert "or use microos.blocking.lazy" in printed
     assert printed.splitlines()[-1].startswith("127.0.0.1:")
+
+
+def test_a_thread_that_uses_a_lazy_node_while_it_closes_gets_that_node() -> None:
+    service = microos.Service("shop")
+    seen = []
+
+    @service.lifespan
+    def say_goodbye() -> Iterator[None]:
+        yield
+        # A plain thread doesn't inherit the context that identifies a handler's node.
+        thread = threading.Thread(target=lambda: seen.append(node.id))
+        thread.start()
+        thread.join()
+
+    node = blocking.lazy(service, settings=LOCAL)
+    first = node.id
+    node.close()
+    closing = list(seen)
+    node.close()
+
+    assert closing == [first]
 
 
 def test_closing_a_lazy_node_twice_is_harmless() -> None:

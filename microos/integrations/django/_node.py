@@ -95,9 +95,6 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
             return blocking.current_node()
         if self._is_incomplete_for_test():
             self.close()
-        latest = self._latest
-        if self._node is None and latest is not None and not front_ends_of(latest).portal.has_ended:
-            return latest  # It is draining, and its tasks' threads mustn't open a second node.
         return super()._opened()
 
     def _is_replaced(self) -> bool:

@@ -178,7 +178,7 @@ def test_scaling_in_keeps_config_available_or_names_the_remedy(
 
 @pytest.mark.parametrize("old", ["dd", "mm", "ddd", "mmm"])
 @pytest.mark.parametrize("overlap", [0.0, 4.0], ids=["learners", "voters"])
-@pytest.mark.seeds(1)
+@pytest.mark.seeds(2)
 def test_votes_move_to_new_nodes_when_all_old_ones_stop_at_the_same_moment(
     old: str, overlap: float, seed: int
 ) -> None:
