@@ -47,8 +47,8 @@ import microos
 import microos.aio
 from microos._security.access import CompiledPolicy, Rule
 from microos._security.keyring import Keyring, format_key
-from microos.auth._machine import AuthMachine
 from microos.auth._messages import StoredAccount
+from microos.auth._state_machine import AuthStateMachine
 from microos.auth._tokens import ALGORITHM, TokenCodec, new_key
 
 RESULT = Path(__file__).parent / "results" / "auth_vs_peers.txt"
@@ -155,11 +155,11 @@ def _effect(rule: Rule) -> str:
 
 def tokens() -> list[str]:
     """Measure token verification and return the table rows."""
-    machine, keyring = AuthMachine(), Keyring((KEY,), "bench")
+    state_machine, keyring = AuthStateMachine(), Keyring((KEY,), "bench")
     key = new_key(os.urandom, keyring, 0)
     account = StoredAccount("ann", scopes=("read", "write"), version=1)
-    machine.keys[key.id], machine.accounts["ann"] = key, account
-    checker = TokenCodec(machine, lambda: "bench", (), time.time)
+    state_machine.keys[key.id], state_machine.accounts["ann"] = key, account
+    checker = TokenCodec(state_machine, lambda: "bench", (), time.time)
     token = checker.sign(
         account, account.scopes, key=key, keyring=keyring, id="1", client="ann", ttl=3600
     )

@@ -35,8 +35,8 @@ from microos.discovery._discovery import Heartbeat
 from microos.discovery._instance import Instance, InstanceChange
 from microos.discovery._record import Subscription
 from microos.event._delegated import GroupInfo
-from microos.event._machine import Retention
 from microos.event._record import Event, FailedEvent
+from microos.event._state_machine import Retention
 from microos.event._transient import Message
 from microos.gossip.members import GossipMember
 from microos.kv._bucket import ConsistencyLevel, Item

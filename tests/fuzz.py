@@ -25,7 +25,7 @@ from tests.raft import test_bootstrap as bootstrap
 from tests.raft import test_hostile_input as raft
 from tests.ring import test_hostile_input as ring
 from tests.rpc import test_rpc_hostile as rpc
-from tests.sim import test_hostile_commands as machines
+from tests.sim import test_hostile_commands as hostile_commands
 from tests.sim import test_runs as runs
 from tests.storage import test_crash as storage
 from tests.test_decoders import (
@@ -52,8 +52,8 @@ TARGETS: Sequence[Callable[[int], object]] = (
     bootstrap.test_malformed_messages_from_an_acceptor_do_not_prevent_a_bootstrap,
     ring.test_no_request_or_response_crashes_the_core,
     rpc.test_malformed_input_raises_only_protocol_errors,
-    machines.test_no_command_crashes_the_state_machines,
-    machines.test_no_command_crashes_the_task_machines,
+    hostile_commands.test_no_command_crashes_the_state_machines,
+    hostile_commands.test_no_command_crashes_the_task_state_machines,
     node.test_a_node_survives_malformed_input_on_every_channel,
     lambda seed: runs.test_guarantees_hold_while_a_member_sends_random_messages(
         seed, "node" if seed % 4 == 0 else "cores"

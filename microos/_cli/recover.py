@@ -107,7 +107,8 @@ def _describe_log(report: RecoveryReport) -> Iterator[str]:
         )
     for entry in report.skipped:
         yield (
-            f"Entry {entry.index} ({entry.machine}) can't be applied and is skipped: {entry.reason}"
+            f"Entry {entry.index} ({entry.state_machine}) can't be applied and is skipped: "
+            f"{entry.reason}"
         )
     yield "Recovering from this node may lose:"
     yield "- changes to config, accounts, policy, events and durable buckets after that index"

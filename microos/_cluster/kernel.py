@@ -2,13 +2,13 @@
 
 Features such as `config` and `kv` never touch sockets or protocol cores. They use these parts:
 
-    tasks       background tasks                 members    the member table and announcements
-    telemetry   events, metrics, spans           machines   replicated state machines
-    calls       RPC in both directions           log        commands, read barriers, sessions
-    access      the authorization policy         ring       key ownership
-    gateway     requests of untrusted clients    paths      data paths outside this thread
-    readiness   why the node isn't ready         shutdown   draining and handovers
-    engines     probes of external engines       denials    the requests that were denied
+    tasks       background tasks                 members         the member table and announcements
+    telemetry   events, metrics, spans           state_machines  replicated state
+    calls       RPC in both directions           log             commands, read barriers, sessions
+    access      the authorization policy         ring            key ownership
+    gateway     requests of untrusted clients    paths           data paths outside this thread
+    readiness   why the node isn't ready         shutdown        draining and handovers
+    engines     probes of external engines       denials         the requests that were denied
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
@@ -24,11 +24,11 @@ import trio
 from microos._cluster.access_control import AccessControl
 from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.machines import MachineRegistry
 from microos._cluster.consensus.member.leader_watch import LeaderWatch
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.role import RaftRole
+from microos._cluster.consensus.state_machines import StateMachineRegistry
 from microos._cluster.denials import DenialLog
 from microos._cluster.engines import EngineMonitor
 from microos._cluster.formation.epochs import EpochMonitor
@@ -83,7 +83,7 @@ class Kernel:
 
         self.tasks = NodeTasks(self.runtime)
         self.telemetry = NodeTelemetry(local, self.tasks)
-        self.machines = MachineRegistry(self.telemetry)
+        self.state_machines = StateMachineRegistry(self.telemetry)
         self.engines = EngineMonitor(local, self.tasks, self.telemetry)
 
         # Who may connect, and what they may do.
@@ -122,13 +122,13 @@ class Kernel:
             local,
             self.telemetry,
             self.members,
-            self.machines,
+            self.state_machines,
             self.paths,
             current,
             self.readiness.reason,
         )
         self.ring = RingOwnership(local, self.telemetry, self.calls, self.members, self.log)
-        self.machines.register(self.ring.machine, self.ring.report_event)
+        self.state_machines.register(self.ring.state_machine, self.ring.report_event)
         self.reencryption = Reencryption(self.runtime.clock, self.tasks, self.log, self.keyring)
         # A new leader may use a different primary secret, which requires re-encryption.
         self.telemetry.subscribe(BecameLeader, self.reencryption.start)
@@ -149,7 +149,7 @@ class Kernel:
             self.denials,
             self.transport,
             self.members,
-            self.machines,
+            self.state_machines,
             self.gateway,
         )
         self.epochs = EpochMonitor(parts, self.log, self.finder, self.readiness)
@@ -158,7 +158,7 @@ class Kernel:
         else:
             self._role = self._create_member_role(parts, current)
         if self.registered is not None:
-            self.machines.on_history_replaced(self.registered.trust_registry)
+            self.state_machines.on_history_replaced(self.registered.trust_registry)
             if local.is_untrusted:
                 self._join_as_untrusted_client(parts, self.registered)
             else:
@@ -191,7 +191,7 @@ class Kernel:
             self.reencryption,
         )
         self.transport.links.serve_admissions(admission.serve)
-        self.machines.register(admission.registry, admission.on_event)
+        self.state_machines.register(admission.registry, admission.on_event)
         self.tasks.on_start(admission.run)
         return admission
 
@@ -214,14 +214,14 @@ class Kernel:
 
     def _serve_untrusted_clients(self) -> None:
         roster = ClientRoster()
-        self.machines.register(roster, lambda _: self.members.gossip.report(roster.members()))
+        self.state_machines.register(roster, lambda _: self.members.gossip.report(roster.members()))
         table = MemberTableServer(self.runtime.clock, self.members)
         self.calls.serve_untrusted(MEMBERS, table.serve, while_draining=True)
 
     def _join_as_untrusted_client(self, parts: GroupParts, keys: RegisteredKeys) -> None:
         client = UntrustedClient(parts, keys, self.log, self.finder.seeds, self.quorum_probe)
-        self.machines.register(ClientRoster())
-        self.machines.register(keys.registry, client.on_registry_event)
+        self.state_machines.register(ClientRoster())
+        self.state_machines.register(keys.registry, client.on_registry_event)
         self.tasks.on_start(client.run)
         self.shutdown.on_leave(client.leave)
 
@@ -298,7 +298,7 @@ class Kernel:
             members_suspect=states[MemberState.SUSPECT],
             members_dead=states[MemberState.DEAD],
             members_left=states[MemberState.LEFT],
-            sessions=len(group.machines.sessions()) if group is not None else 0,
+            sessions=len(group.state_machines.sessions()) if group is not None else 0,
             health_score=self.members.gossip.core.score,
             storage=self.readiness.storage,
             queues=tuple(self._queues()),

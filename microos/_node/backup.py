@@ -30,9 +30,9 @@ from microos._cluster.kernel import Kernel
 from microos._security.keyring import DecryptionError, Keyring
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos._telemetry.log_record import log_event
-from microos.auth import _machine as accounts
+from microos.auth import _state_machine as accounts
 from microos.auth._rejections import RejectionAuditor
-from microos.config import _machine as config
+from microos.config import _state_machine as config
 from microos.errors import (
     LimitError,
     RejectedError,
@@ -40,18 +40,21 @@ from microos.errors import (
     StorageError,
     UnavailableError,
 )
-from microos.event import _group_machine as group_machine
-from microos.event import _machine as machine
+from microos.event import _group_state_machine as group_state_machine
+from microos.event import _state_machine as event_state_machine
 from microos.event._log import EventLog
-from microos.kv import _durable_machine as durable_machine
-from microos.raft.composite import CompositeMachine
+from microos.kv import _durable_state_machine as durable_state_machine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import SnapshotMark
-from microos.task._audit import TaskAuditMachine
-from microos.task._machine import TaskMachine
+from microos.task._audit import TaskAuditStateMachine
+from microos.task._state_machine import TaskStateMachine
 
-MACHINES = (config.NUMBER, accounts.NUMBER, TaskAuditMachine.number)
-BUCKET_MACHINES = (durable_machine.KEYS_MACHINE, durable_machine.NAMES_MACHINE)
-EVENT_MACHINES = (machine.NUMBER, group_machine.NUMBER)
+STATE_MACHINES = (config.NUMBER, accounts.NUMBER, TaskAuditStateMachine.number)
+BUCKET_STATE_MACHINES = (
+    durable_state_machine.KEYS_STATE_MACHINE,
+    durable_state_machine.NAMES_STATE_MACHINE,
+)
+EVENT_STATE_MACHINES = (event_state_machine.NUMBER, group_state_machine.NUMBER)
 
 _CONTEXT = ("backup",)
 
@@ -95,7 +98,7 @@ _decode_file: Decoder[EventFile] = Decoder(EventFile)
 async def backup(
     node: Kernel,
     events: EventLog | None,
-    buckets: durable_machine.DurableNames,
+    buckets: durable_state_machine.DurableNames,
     *,
     stale: bool,
     timeout: float,
@@ -106,14 +109,16 @@ async def backup(
         events: The event log to include, or None to leave events out.
         buckets: The names of the durable buckets.
     """
-    numbers: tuple[int, ...] = MACHINES if events is None else (*MACHINES, *EVENT_MACHINES)
+    numbers: tuple[int, ...] = (
+        STATE_MACHINES if events is None else (*STATE_MACHINES, *EVENT_STATE_MACHINES)
+    )
     has_log = node.log.is_local
     if has_log:
-        numbers += (*BUCKET_MACHINES, TaskMachine.number)
+        numbers += (*BUCKET_STATE_MACHINES, TaskStateMachine.number)
     epoch, mark, state = await node.epochs.copy_state(numbers, stale=stale, timeout=timeout)
     if not has_log and not buckets.names:
-        empty = CompositeMachine(epoch, (durable_machine.DurableMachine(), buckets))
-        state += empty.snapshot_only(BUCKET_MACHINES)
+        empty = CompositeStateMachine(epoch, (durable_state_machine.DurableStateMachine(), buckets))
+        state += empty.snapshot_only(BUCKET_STATE_MACHINES)
     elif not has_log and stale:  # Last resort if every Raft log replica has been lost.
         log_event(
             node.telemetry.emit,
@@ -132,7 +137,7 @@ async def backup(
     chunks = [encode(BackupHeader(epoch, len(state))), *state]
     size = sum(map(len, chunks))
     if events is not None:
-        for closed in list(events.machine.closed):
+        for closed in list(events.state_machine.closed):
             chunk = await events.load(closed)
             if chunk is not None:
                 chunks.append(encode(EventFile(closed.file, chunk.encode())))
@@ -169,7 +174,9 @@ async def restore(
             chunks[: header.state],
             after=header.epoch,
             time=mark.time,
-            on_replaced=lambda: events.machine.receive({file.name: file.data for file in files}),
+            on_replaced=lambda: events.state_machine.receive(
+                {file.name: file.data for file in files}
+            ),
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:

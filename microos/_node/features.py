@@ -21,7 +21,7 @@ from microos.db._databases import Databases
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.event._events import Events
-from microos.event._group_machine import GroupMachine
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._parts import EventParts
 from microos.event._transient import MessageBus
 from microos.kv._buckets import Buckets
@@ -56,7 +56,7 @@ from microos.service._service import Service, always_spread_endpoints
 from microos.sync._ages import LeaseAges
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._lock import Sync
-from microos.sync._machine import LockMachine
+from microos.sync._state_machine import LockStateMachine
 from microos.task._assignments import AssignmentFeed
 from microos.task._audit import TaskAuditor
 from microos.task._cron_ticker import schedule_tasks
@@ -150,7 +150,7 @@ def build_features(
     config = Config(kernel, resolver, values)
     config_edits = ConfigEdits(kernel, resolver, values)
     routes = Routes(kernel, routing, config)
-    locks = LockMachine()
+    locks = LockStateMachine()
     lease_ages = LeaseAges(kernel, locks)
     sync = Sync(kernel, settings.sync, kernel.name, locks, lease_ages)
     leader_tasks = LeaderTasks(kernel, sync)
@@ -175,7 +175,7 @@ def build_features(
         SavedKeys(kernel, ring_store, losses.report_now)
     near_cache = NearCache(kernel, ring_store.watches)
     buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)
-    kv = Kv(kernel, buckets, losses.machine)
+    kv = Kv(kernel, buckets, losses.state_machine)
     if settings.ring.participate:
         StoreGateway(kernel, ring_store, durable_store).serve()
 
@@ -198,7 +198,7 @@ def build_features(
     # Messages and events. A delayed event waits in the task store.
     messages = MessageBus(kernel, catalog, host.message_subscribers())
     origin = kernel.local.service or kernel.name
-    event_parts = EventParts(kernel, messages, GroupMachine(), name=kernel.name, origin=origin)
+    event_parts = EventParts(kernel, messages, GroupStateMachine(), name=kernel.name, origin=origin)
     events = Events(kernel, event_parts, DelayedEvents(kernel, task_store))
     for declared, subscriber in host.event_subscribers():
         event_parts.add_consumer(declared, subscriber)

@@ -43,8 +43,8 @@ async def recover_in_runtime(
     """Like `recover`, but use the disk of the given runtime."""
     identity = await load_identity(runtime.disk)
     label = identity.label if identity is not None else ""
-    # The node is never started. It is only constructed so that its subsystems register their state
-    # machines.
+    # The node is never started. It is only constructed so that its subsystems register their
+    # state machines.
     settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
     kernel = Kernel(await open_local_node(runtime, settings))
     try:
@@ -52,8 +52,8 @@ async def recover_in_runtime(
         return await recover_files(
             kernel.local.files,
             kernel.local.recovered_log,
-            kernel.machines.all,
-            kernel.machines.save_files,
+            kernel.state_machines.all,
+            kernel.state_machines.save_files,
             confirmed=confirmed,
         )
     finally:

@@ -15,7 +15,6 @@ from microos._security.access import ADMIN, SCOPE, check_scope_name
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
-from microos.auth._machine import ACCOUNT_READ
 from microos.auth._messages import (
     AccountCredentials,
     CreateAccount,
@@ -24,6 +23,7 @@ from microos.auth._messages import (
     UpdateAccount,
     require_name,
 )
+from microos.auth._state_machine import ACCOUNT_READ
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
 
@@ -83,7 +83,7 @@ class Accounts(Handle):
         self._access = kernel.access
         self._is_untrusted = kernel.local.is_untrusted
         self._log = driver.log
-        self._machine = driver.log.machine
+        self._state_machine = driver.log.state_machine
         self._authenticate = MemberOperation(
             kernel,
             "auth.authenticate",
@@ -97,7 +97,7 @@ class Accounts(Handle):
     def list(self) -> tuple[Account, ...]:
         """Return all accounts, sorted by name."""
         self._driver.require_readable("account.list", ACCOUNT_READ)
-        accounts = tuple(self._machine.accounts.values())
+        accounts = tuple(self._state_machine.accounts.values())
         return tuple(sorted(map(without_secret, accounts), key=lambda account: account.name))
 
     @any_thread
@@ -114,7 +114,7 @@ class Accounts(Handle):
         return without_secret(self._stored(name))
 
     def _stored(self, name: str) -> StoredAccount:
-        account = self._machine.accounts.get(require_name(name))
+        account = self._state_machine.accounts.get(require_name(name))
         if account is None:
             raise ConflictError(f"account {name!r} does not exist", reason="absent")
         return account
@@ -160,7 +160,7 @@ class Accounts(Handle):
         """
         account = StoredAccount(require_name(name), is_user=user)
         account = with_properties(account, scopes, login_scopes, redirects, metadata)
-        self._machine.authorize_creation(account, self._access)
+        self._state_machine.authorize_creation(account, self._access)
         chosen = passwords.GeneratedSecret(self._driver.new_secret()) if secret is None else secret
         account = await self._with_secret(account, chosen)
         await self._log.submit(CreateAccount(self._log.audit_context(), account), timeout)
@@ -288,7 +288,7 @@ class Accounts(Handle):
                 reason="unauthenticated",
             )
         with self._access.exempt():
-            current = self._machine.accounts.get(require_name(name))
+            current = self._state_machine.accounts.get(require_name(name))
             if current is None:
                 return await self.create(name, scopes=[ADMIN], timeout=timeout)
             secret, scopes = self._driver.new_secret(), {*current.scopes, ADMIN}
@@ -300,8 +300,8 @@ class Accounts(Handle):
 
     def _require_other_admin(self, name: str) -> None:
         """Raise `RejectedError` if the policy is enforced and this is its only administrator."""
-        admins = [a.name for a in self._machine.accounts.values() if is_administrator(a)]
-        if self._machine.mode == "enforce" and admins == [name]:
+        admins = [a.name for a in self._state_machine.accounts.values() if is_administrator(a)]
+        if self._state_machine.mode == "enforce" and admins == [name]:
             raise RejectedError(
                 f"{name!r} is the last account with the scope {ADMIN!r}, so this change would "
                 "lock out all administrators; grant the scope to another account first"

@@ -67,7 +67,7 @@ class Auth(Handle):
         self._kernel = kernel
         self._driver = driver
         self._log = driver.log
-        self._machine = driver.log.machine
+        self._state_machine = driver.log.state_machine
         self._issuer = driver.issuer
         self._secrets = driver.secrets
         self._own_token = driver.own_token
@@ -220,14 +220,14 @@ class Auth(Handle):
             claims = tokens.claims_of(request.token)
             id, name, owner = claims.get("sid") or claims["jti"], identity.name, identity.client
         else:
-            if id not in self._machine.logins:
+            if id not in self._state_machine.logins:
                 await self._log.catch_up()
-            login = self._machine.logins.get(id)
+            login = self._state_machine.logins.get(id)
             if login is None:
                 return False
             name, owner = login.account, login.client
         if client not in (None, owner):
-            requester = self._machine.accounts.get(client)
+            requester = self._state_machine.accounts.get(client)
             # A public client has no secret, so its identity is unverified.
             if requester is None or not is_administrator(requester):
                 raise UnauthorizedError(
@@ -260,7 +260,7 @@ class Auth(Handle):
 
     def keys(self) -> dict[str, Any]:
         """Return the public signing keys as a JWK set (RFC 7517), for external verifiers."""
-        return tokens.key_set(self._machine, self._kernel.runtime.clock.wall())
+        return tokens.key_set(self._state_machine, self._kernel.runtime.clock.wall())
 
     async def rotate(self, *, invalidate: bool = False, timeout: float = TIMEOUT) -> None:
         """Rotate the signing key. Tokens signed with the old key remain valid until they expire.
@@ -294,10 +294,10 @@ class Auth(Handle):
         """
         self._driver.require_readable("audit", ADMIN_READ)
         trails = [
-            self._machine.audit,
-            self._machine.login_audit,
-            *self._machine.rejections.values(),
-            *(trail() for trail in self._kernel.machines.audit_trails),
+            self._state_machine.audit,
+            self._state_machine.login_audit,
+            *self._state_machine.rejections.values(),
+            *(trail() for trail in self._kernel.state_machines.audit_trails),
         ]
         if self._kernel.admission is not None:
             trails.append(self._kernel.admission.registry.audit)

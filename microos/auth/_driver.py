@@ -86,7 +86,7 @@ class AuthDriver(Handle):
             self._trust_provider()
         self._authority = AccountAuthority(kernel, self.issuer, self.own_token)
         kernel.access.register_authority(self._authority)
-        kernel.machines.register(self.log.machine, self._on_event)
+        kernel.state_machines.register(self.log.state_machine, self._on_event)
         if kernel.keyring is not None:
             kernel.keyring.on_change(self._on_secrets_changed)
         kernel.tasks.on_start(self._run)
@@ -118,13 +118,13 @@ class AuthDriver(Handle):
 
     def _on_secrets_changed(self) -> None:
         """Stop trusting the signing keys of exposed secrets, here and on this node's clients."""
-        self.log.machine.view_version += 1
+        self.log.state_machine.view_version += 1
         self._on_event(None)
 
     def _on_event(self, event: object) -> None:
         """Apply changed accounts, keys and rules, even to streams that are already open."""
         self.issuer.changed()
-        self._access.replace(self.log.machine.rules.values(), self.log.machine.mode)
+        self._access.replace(self.log.state_machine.rules.values(), self.log.state_machine.mode)
         self._has_changed.set()
         self._drop_invalid_tokens()
 

@@ -25,7 +25,6 @@ from microos._security.access import Identity, TokenRecipient, current_client, o
 from microos._security.keyring import DecryptionError, Keyring
 from microos.auth import _tokens as tokens
 from microos.auth._log import TIMEOUT, AuthLog
-from microos.auth._machine import ACCESS_TOKEN_TTL_MAX
 from microos.auth._messages import (
     AddSigningKey,
     BindRequest,
@@ -37,6 +36,7 @@ from microos.auth._messages import (
 )
 from microos.auth._rejections import RejectionAuditor
 from microos.auth._secrets import SecretChecker
+from microos.auth._state_machine import ACCESS_TOKEN_TTL_MAX
 from microos.errors import (
     LimitError,
     NoQuorumError,
@@ -103,10 +103,10 @@ class TokenIssuer:
         self._settings = settings
         self._clock = kernel.runtime.clock
         self._log = log
-        log.machine.is_trusted = self._is_trusted
+        log.state_machine.is_trusted = self._is_trusted
         self.rejections = RejectionAuditor(kernel, log)
         self.tokens = tokens.TokenCodec(
-            log.machine,
+            log.state_machine,
             self.name,
             services,
             self._clock.wall,
@@ -131,7 +131,7 @@ class TokenIssuer:
         self._cluster_id = kernel.local.cluster_id.hex()
         """The ID of the cluster that this node last joined, which outlasts a client's outage."""
         kernel.telemetry.subscribe(ClusterEstablished, self._cluster_established)
-        kernel.machines.on_history_replaced(self.tokens.forget_confirmations)
+        kernel.state_machines.on_history_replaced(self.tokens.forget_confirmations)
         kernel.reencryption.register(self._reencrypt)
 
     def name(self) -> str:
@@ -187,10 +187,10 @@ class TokenIssuer:
         self._require_fresh_replica()
         keyring = self.keyring()
         key = await self._signing_key()
-        machine = self._log.machine
-        current = machine.accounts.get(account.name)
+        state_machine = self._log.state_machine
+        current = state_machine.accounts.get(account.name)
         is_same = current is not None and current.valid_from == account.valid_from
-        if not is_same or (login and login not in machine.logins):
+        if not is_same or (login and login not in state_machine.logins):
             # The account was modified concurrently. A token signed now would be valid, even though
             # the credentials used to request it have been invalidated.
             raise UnauthorizedError(
@@ -242,7 +242,7 @@ class TokenIssuer:
         if identity.audience:
             raise tokens.invalid_token("misdirected", "a token with an audience cannot be bound")
         # A callee uses its own account for the calls that a service causes, but never for a user's.
-        account = self._log.machine.accounts.get(identity.name)
+        account = self._log.state_machine.accounts.get(identity.name)
         is_service = request.is_own and account is not None and not account.is_user
         holder = current_client() or self._kernel.node_id
         return self.tokens.sign_bound(
@@ -305,12 +305,12 @@ class TokenIssuer:
         return newest
 
     def _trusted_current_key(self) -> SigningKey | None:
-        newest = next(reversed(self._log.machine.keys.values()), None)
+        newest = next(reversed(self._log.state_machine.keys.values()), None)
         return newest if newest is not None and self._is_trusted(newest) else None
 
     async def rotate(self, timeout: float, *, invalidate: bool = False) -> None:
         """Create a new signing key and make it the current one. See `Auth.rotate`."""
-        keys = self._log.machine.keys
+        keys = self._log.state_machine.keys
         newest = next(reversed(keys), "")
         untrusted = tuple(id for id, key in keys.items() if not self._is_trusted(key))
         audit_context = self._log.audit_context()
@@ -320,7 +320,7 @@ class TokenIssuer:
 
     async def _reencrypt(self) -> None:
         """Rotate the signing key if it is encrypted with an earlier cluster secret."""
-        newest = next(reversed(self._log.machine.keys.values()), None)
+        newest = next(reversed(self._log.state_machine.keys.values()), None)
         if newest is not None and not self.keyring().is_current(newest.encrypted_key):
             with suppress(ImportError, LimitError):  # The `auth` extra may not be installed.
                 await self.rotate(KEY_TIMEOUT)
@@ -370,13 +370,16 @@ class TokenIssuer:
             with suppress(tokens.UnconfirmedTokenError):
                 return check(token)
             # If something is invalidated during this request, the response is already out of date.
-            request = ConfirmRequest(token, self._log.machine.invalidated)
+            request = ConfirmRequest(token, self._log.state_machine.invalidated)
             status = await self._confirm.run(request, deadline - self._clock.now())
             self.tokens.confirm(token, request.invalidated, status)
 
     async def _status_of(self, request: ConfirmRequest, timeout: float) -> TokenStatus:
         """Tell an untrusted client whether a token is valid. Holding the token is sufficient."""
-        if self._log.machine.invalidated < request.invalidated and not await self._log.catch_up():
+        if (
+            self._log.state_machine.invalidated < request.invalidated
+            and not await self._log.catch_up()
+        ):
             raise NoQuorumError(f"node {self._kernel.name!r} is behind and cannot catch up")
         try:
             identity = await self._check(self.tokens.inspect, request.token)

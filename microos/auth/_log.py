@@ -9,8 +9,8 @@ import trio
 from microos._base.arguments import require_seconds
 from microos._cluster.kernel import Kernel
 from microos._security.access import AuditContext
-from microos.auth._machine import AuthMachine
 from microos.auth._messages import AuthCommand, AuthCommandApplied, LoginGranted
+from microos.auth._state_machine import AuthStateMachine
 from microos.errors import MicroosError
 
 TIMEOUT = 5.0
@@ -34,7 +34,7 @@ class AuthLog:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._name = name
-        self.machine = AuthMachine()
+        self.state_machine = AuthStateMachine()
         self._catching_up = trio.Lock()
         self._caught_up = -inf
         """When the last attempt to catch up with the Raft log started.
@@ -59,7 +59,7 @@ class AuthLog:
     ) -> AuthCommandApplied | LoginGranted:
         """Commit a command and return its result, or raise the state machine's error."""
         require_seconds("timeout", timeout)
-        return await self._kernel.log.execute(AuthMachine, command, timeout=timeout)
+        return await self._kernel.log.execute(AuthStateMachine, command, timeout=timeout)
 
     async def catch_up(self) -> bool:
         """Wait until all committed entries are applied locally, and return True on success.

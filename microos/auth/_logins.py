@@ -1,6 +1,6 @@
 """`node.auth.logins`: the OAuth 2 authorization code flow, with refresh token rotation.
 
-`http/_oauth.py` serves this flow over HTTP, and `_machine.py` holds its replicated state.
+`http/_oauth.py` serves this flow over HTTP, and `_state_machine.py` holds its replicated state.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Logins(Handle):
         self._kernel = kernel
         self._driver = driver
         self._log = driver.log
-        self._machine = driver.log.machine
+        self._state_machine = driver.log.state_machine
         self._accounts = accounts
         self._client_scopes: MemberOperation[ClientRequest, list[str]] = MemberOperation(
             kernel,
@@ -227,9 +227,9 @@ class Logins(Handle):
 
     async def _client_scopes_here(self, request: ClientRequest, timeout: float) -> list[str]:
         name, redirect = normalize_name(request.client), _without_port(request.redirect)
-        if name not in self._machine.accounts:
+        if name not in self._state_machine.accounts:
             await self._log.catch_up()
-        client = self._machine.accounts.get(name)
+        client = self._state_machine.accounts.get(name)
         if (
             client is None
             or client.is_disabled
@@ -272,7 +272,7 @@ class Logins(Handle):
                 reason="invalid_request",
             )
         digest = tokens.digest(request.code)
-        await self._require_known(lambda: digest in self._machine.codes, "code")
+        await self._require_known(lambda: digest in self._state_machine.codes, "code")
         refresh = f"{self._kernel.runtime.entropy(12).hex()}.{self._driver.new_secret()}"
         login, context = login_of(refresh), self._log.audit_context(client)
         assert login is not None
@@ -292,9 +292,9 @@ class Logins(Handle):
         client, login = await self._driver.secrets.identify(request.client), login_of(request.token)
         if login is None:
             raise UnauthorizedError("the token is not a refresh token", reason="invalid_grant")
-        await self._require_known(lambda: login in self._machine.logins, "refresh token")
+        await self._require_known(lambda: login in self._state_machine.logins, "refresh token")
         # Check this first, so that the client's refresh token stays valid.
-        granted = self._machine.logins[login].scopes
+        granted = self._state_machine.logins[login].scopes
         if missing := [scope for scope in request.scopes or () if scope not in granted]:
             raise UnauthorizedError(
                 f"the login doesn't include the scope {missing[0]}; log in again to request it",

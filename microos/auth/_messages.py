@@ -338,7 +338,7 @@ class ConfirmRequest(msgspec.Struct, frozen=True, array_like=True):
 
     token: str
     invalidated: Number
-    """`AuthMachine.invalidated` as the client knows it. The response must be at least as recent."""
+    """`AuthStateMachine.invalidated` as the client knows it. The response must not be older."""
 
 
 class TokenStatus(msgspec.Struct, frozen=True, array_like=True):

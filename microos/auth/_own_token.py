@@ -137,7 +137,7 @@ class ServiceToken:
                 self._is_valid = trio.Event()
             self._must_renew.set()
         else:
-            account = self._log.machine.accounts.get(own.name)
+            account = self._log.state_machine.accounts.get(own.name)
             has_all_scopes = account is None or own.scopes.issuperset(account.scopes)
             if not self._settings.scopes and not has_all_scopes:
                 self._must_renew.set()

@@ -55,7 +55,7 @@ class AccessPolicy(Handle):
     @property
     def mode(self) -> EnforcementMode:
         """The enforcement mode: `off`, `permissive` or `enforce`."""
-        return self._log.machine.mode
+        return self._log.state_machine.mode
 
     async def allow(
         self,
@@ -148,7 +148,7 @@ class AccessPolicy(Handle):
             # Raises if there is no cluster secret, because no account could then obtain a token.
             self._issuer.keyring()
         if mode == "enforce" and not any(
-            map(is_administrator, self._log.machine.accounts.values())
+            map(is_administrator, self._log.state_machine.accounts.values())
         ):
             raise RejectedError(
                 "no account has the scope 'microos:admin', so this change would lock out all "

@@ -97,7 +97,7 @@ class SecretChecker:
             address = device
 
         def find() -> StoredAccount | None:
-            found = self._log.machine.accounts.get(name)
+            found = self._log.state_machine.accounts.get(name)
             return found if found and credentials.is_user in (None, found.is_user) else None
 
         account = find()
@@ -109,7 +109,7 @@ class SecretChecker:
             account = current
             matches = await self._verify(name, secret, account, address, machine)
         if account is None or not matches:
-            known = name if name in self._log.machine.accounts else ""
+            known = name if name in self._log.state_machine.accounts else ""
             # An unknown name isn't logged, because it may be a password typed into the wrong field.
             log_event(
                 self._kernel.telemetry.emit,
@@ -131,9 +131,9 @@ class SecretChecker:
         """
         name = normalize_name(credentials.name)
         if not credentials.secret and credentials.is_user is False:
-            if name not in self._log.machine.accounts:
+            if name not in self._log.state_machine.accounts:
                 await self._log.catch_up()
-            client = self._log.machine.accounts.get(name)
+            client = self._log.state_machine.accounts.get(name)
             if client is not None and not (client.secret or client.is_user):
                 return name
         if credentials.secret is None:

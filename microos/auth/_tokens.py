@@ -37,8 +37,8 @@ from microos._base.codec import DECODE_ERRORS
 from microos._base.extras import missing_extra
 from microos._security.access import EXTERNAL_PREFIX, LEEWAY, Identity
 from microos._security.keyring import Keyring
-from microos.auth._machine import ACCESS_TOKEN_TTL_MAX, AuthMachine
 from microos.auth._messages import SigningKey, StoredAccount, TokenProblem, TokenStatus
+from microos.auth._state_machine import ACCESS_TOKEN_TTL_MAX, AuthStateMachine
 from microos.errors import LimitError, UnauthorizedError
 
 ALGORITHM = "ES256"
@@ -156,12 +156,12 @@ def base64url(data: bytes) -> str:
     return urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def key_set(machine: AuthMachine, now: float) -> dict[str, Any]:
+def key_set(state_machine: AuthStateMachine, now: float) -> dict[str, Any]:
     """Return the public keys that are valid at the Unix time `now`, as a JWK set (RFC 7517)."""
     return {
         "keys": [
             {**_jwk(key.public), "kid": key.id, "alg": ALGORITHM, "use": "sig"}
-            for key in machine.trusted_keys().values()
+            for key in state_machine.trusted_keys().values()
             if now < _expiry_of(key)
         ]
     }
@@ -179,14 +179,14 @@ class TokenCodec:
 
     def __init__(
         self,
-        machine: AuthMachine,
+        state_machine: AuthStateMachine,
         issuer: Callable[[], str],
         services: Collection[str],
         wall: Callable[[], float],
         *,
         has_accounts: bool = True,
     ) -> None:
-        self._machine = machine
+        self._state_machine = state_machine
         self._issuer = issuer
         self._services = services
         self._wall = wall
@@ -198,7 +198,7 @@ class TokenCodec:
         """The public keys that have been imported to verify signatures, keyed by key ID."""
         self._has_accounts = has_accounts
         self._confirmed: dict[str, tuple[int, TokenStatus]] = {}
-        """Members' responses about tokens, and the `AuthMachine.invalidated` that they hold for."""
+        """Members' responses about tokens, each valid for one `AuthStateMachine.invalidated`."""
         self._private: tuple[str, Any] = ("", None)
 
     def changed(self) -> None:
@@ -207,7 +207,7 @@ class TokenCodec:
         Signatures need to be verified again only if a signing key has been removed.
         """
         self._known.clear()
-        if not self._public.keys() <= self._machine.trusted_keys().keys():
+        if not self._public.keys() <= self._state_machine.trusted_keys().keys():
             self._public.clear()
             self._signed.clear()
             self._confirmed.clear()
@@ -246,7 +246,7 @@ class TokenCodec:
             "iat": now,
             "exp": now + int(min(ttl, ACCESS_TOKEN_TTL_MAX)),
             "jti": id,
-            "rev": self._machine.revision,
+            "rev": self._state_machine.revision,
         }
         if claims["iss"] != cluster:
             claims["cluster"] = cluster
@@ -378,7 +378,7 @@ class TokenCodec:
             # Nothing in the header is trusted, apart from the key's ID.
             key = self._signing_key(unverified.headers().get("kid"), token)
             if key.id not in self._public:
-                if not self._machine.is_trusted(key):
+                if not self._state_machine.is_trusted(key):
                     raise invalid_token(
                         "revoked",
                         "its signing key was revoked along with a machine or a cluster secret; "
@@ -403,8 +403,8 @@ class TokenCodec:
             raise invalid_token("forged", f"its claims are malformed: {error}") from error
 
     def _signing_key(self, key_id: object, token: str) -> SigningKey:
-        if isinstance(key_id, str) and key_id in self._machine.keys:
-            return self._machine.keys[key_id]
+        if isinstance(key_id, str) and key_id in self._state_machine.keys:
+            return self._state_machine.keys[key_id]
         reason = "it was signed with an unknown or expired key; request a new token"
         raise self._unverifiable(token, reason, UnknownKeyError)
 
@@ -423,7 +423,7 @@ class TokenCodec:
     def _confirmed_scopes(self, token: str) -> frozenset[str]:
         """Like `_held_scopes`, but according to a member."""
         invalidated, status = self._confirmed.get(token, (None, None))
-        if status is None or invalidated != self._machine.invalidated:
+        if status is None or invalidated != self._state_machine.invalidated:
             raise UnconfirmedTokenError
         if status.revocation:
             raise UnauthorizedError(status.revocation, reason="unauthenticated", problem="revoked")
@@ -433,18 +433,18 @@ class TokenCodec:
         """Return all scopes of a token's account, or raise an error if the token was revoked."""
         if claims.sub.startswith(EXTERNAL_PREFIX):  # A bound copy of the provider's token.
             return frozenset(claims.scope.split())
-        machine = self._machine
-        kind = NewerTokenError if claims.rev > machine.revision else UnauthorizedError
+        state_machine = self._state_machine
+        kind = NewerTokenError if claims.rev > state_machine.revision else UnauthorizedError
         for name in dict.fromkeys([claims.sub, claims.client_id]):
-            account = machine.accounts.get(name)
+            account = state_machine.accounts.get(name)
             if account is None or claims.rev < account.valid_from:
                 reason = f"the account {name!r} was modified or deleted after the token was issued"
                 raise invalid_token("revoked", reason, kind)
             if account.is_disabled:
                 raise invalid_token("revoked", f"the account {name!r} is disabled", kind)
-        if claims.jti in machine.revoked or claims.sid in machine.revoked:
+        if claims.jti in state_machine.revoked or claims.sid in state_machine.revoked:
             raise invalid_token("revoked", "it was revoked")
-        return frozenset(machine.accounts[claims.sub].scopes)
+        return frozenset(state_machine.accounts[claims.sub].scopes)
 
 
 def claims_of(token: str) -> dict[str, Any]:

@@ -131,7 +131,7 @@ class Config(Handle):
         self._clock = kernel.runtime.clock
         self._resolver = resolver
         self._cluster = self._resolver.cluster
-        self._machine = self._cluster.machine
+        self._state_machine = self._cluster.state_machine
         self._values = values
 
     # Reads.
@@ -167,10 +167,10 @@ class Config(Handle):
             RejectedError: If the value contains a secret that this process can't decrypt.
         """
         documents, name = self._resolver.documents_of(path, namespace), document_name(path)
-        stored = self._machine.get(namespace, name)
+        stored = self._state_machine.get(namespace, name)
         return ConfigItem(
             self._cluster.value_at(path, namespace, documents, secrets),
-            self._machine.version_of(namespace, name),
+            self._state_machine.version_of(namespace, name),
             0 if stored is None else stored.revision,
             self._kernel.log.is_stale,
         )
@@ -197,7 +197,7 @@ class Config(Handle):
         require_seconds("timeout", timeout)
         deadline = self._clock.now() + timeout
         await self._kernel.log.barrier(timeout=timeout)
-        while self._machine.is_withheld:
+        while self._state_machine.is_withheld:
             await self._clock.sleep_until(min(deadline, self._clock.now() + RENEWAL_POLL_INTERVAL))
             if self._clock.now() >= deadline:
                 raise UnavailableError(
@@ -384,7 +384,7 @@ class Config(Handle):
                     path, namespace, [item.document] if item.document else [], secrets
                 ),
             )
-            for item in reversed(self._machine.history(namespace, name))
+            for item in reversed(self._state_machine.history(namespace, name))
         )
 
     async def rollback(
@@ -451,7 +451,9 @@ class Config(Handle):
         """
         found = (
             record
-            for record in (self._machine.audit if reverse else reversed(self._machine.audit))
+            for record in (
+                self._state_machine.audit if reverse else reversed(self._state_machine.audit)
+            )
             if record.namespace == namespace
             and name in ("", record.target)
             and author in ("", record.actor, record.node, f"{record.actor}@{record.node}")

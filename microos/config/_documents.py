@@ -1,8 +1,8 @@
 """The cluster's layer of the configuration: reading and changing its replicated documents.
 
 Every change passes through `ClusterDocuments.write`, which checks authorization and prevents
-secrets from being replaced by plaintext. `_machine.py` applies the change on every node. For an
-untrusted client, a member repeats these checks and encrypts the secrets.
+secrets from being replaced by plaintext. `_state_machine.py` applies the change on every node. For
+an untrusted client, a member repeats these checks and encrypts the secrets.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from microos.config._access import document_resource, require_write
 from microos.config._layers import (
     merge,
 )
-from microos.config._machine import ConfigMachine, decode_plain
 from microos.config._messages import ConfigCommand, DeleteDocument, PatchDocument, PutDocument
 from microos.config._paths import document_name, parse_path
 from microos.config._secrets import (
@@ -44,6 +43,7 @@ from microos.config._secrets import (
     resolve,
     secret_reader,
 )
+from microos.config._state_machine import ConfigStateMachine, decode_plain
 from microos.errors import ConflictError, RejectedError
 
 TIMEOUT = 5.0
@@ -75,11 +75,11 @@ class ClusterDocuments:
         self._access = kernel.access
         self._clock = kernel.runtime.clock
         self._hlc = HybridClock()
-        self.machine = ConfigMachine()
-        self.machine.check_client_write = self._check_client_write
-        self.machine.decrypt_secrets = partial(decrypt_secrets, kernel.keyring)
+        self.state_machine = ConfigStateMachine()
+        self.state_machine.check_client_write = self._check_client_write
+        self.state_machine.decrypt_secrets = partial(decrypt_secrets, kernel.keyring)
         self._encryption = self._create_encryption()
-        kernel.machines.register(self.machine, on_event)
+        kernel.state_machines.register(self.state_machine, on_event)
         kernel.reencryption.register(self._reencrypt)
         kernel.shutdown.add_handover("config", self._unclaimed)
 
@@ -127,7 +127,7 @@ class ClusterDocuments:
             has_secrets = has_secrets or may_contain_secrets(document)
             value = merge(value, msgspec.msgpack.decode(document))
         if has_secrets:
-            plaintexts = self.machine.plaintexts if self._kernel.local.is_untrusted else None
+            plaintexts = self.state_machine.plaintexts if self._kernel.local.is_untrusted else None
             if proposed and plaintexts is not None:
                 plaintexts = {**plaintexts, **proposed}
             reader = secret_reader(secrets, self._kernel.keyring, namespace, plaintexts)
@@ -169,7 +169,9 @@ class ClusterDocuments:
         )
         timeout = max(0.0, deadline - self._clock.now())
         with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
-            return (await self._kernel.log.execute(ConfigMachine, command, timeout=timeout)).version
+            return (
+                await self._kernel.log.execute(ConfigStateMachine, command, timeout=timeout)
+            ).version
 
     async def build_command(
         self,
@@ -208,7 +210,7 @@ class ClusterDocuments:
             RejectedError: If the version is not in the history.
         """
         name, *fields = parse_path(path)
-        versions = {item.version: item for item in self.machine.history(namespace, name)}
+        versions = {item.version: item for item in self.state_machine.history(namespace, name)}
         item = versions.get(Version(version))
         if item is None:
             raise RejectedError(
@@ -235,7 +237,7 @@ class ClusterDocuments:
                 "masked secret; update the non-secret fields individually"
             )
         name, *fields = path.split(".")
-        item = self.machine.get(namespace, name)
+        item = self.state_machine.get(namespace, name)
         if item is None or not may_contain_secrets(item.document):
             return
 
@@ -306,7 +308,7 @@ class ClusterDocuments:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
         keyring, entropy = self._kernel.keyring, self._kernel.runtime.entropy
         assert keyring is not None
-        for item in self.machine.documents():
+        for item in self.state_machine.documents():
             if not may_contain_secrets(item.document):
                 continue
             old = msgspec.msgpack.decode(item.document)
@@ -321,11 +323,11 @@ class ClusterDocuments:
                 )
                 command = PutDocument(*item.key, encode_in_order(new), *metadata)
                 with suppress(ConflictError):  # A concurrent write has already used the new secret.
-                    await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
+                    await self._kernel.log.execute(ConfigStateMachine, command, timeout=TIMEOUT)
 
     def _unclaimed(self) -> HandoverBacklog | None:
         """Return a handover backlog if the documents would be lost when the last nodes stop."""
-        kernel, count = self._kernel, self.machine.count
+        kernel, count = self._kernel, self.state_machine.count
         if (
             not (count and kernel.log.is_local)
             or kernel.log.is_durable()

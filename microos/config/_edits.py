@@ -21,7 +21,7 @@ class ConfigEdits:
     def __init__(self, kernel: Kernel, resolver: ConfigResolver, values: DeclaredValues) -> None:
         self._clock = kernel.runtime.clock
         self._cluster = resolver.cluster
-        self._machine = resolver.cluster.machine
+        self._state_machine = resolver.cluster.state_machine
         self._values = values
 
     def stored_history(self, path: str) -> dict[int, Any]:
@@ -32,7 +32,7 @@ class ConfigEdits:
             item.version: self._cluster.plain_at(
                 path, DEFAULT, [item.document] if item.document else [], "encrypted"
             )
-            for item in self._machine.history(DEFAULT, name)
+            for item in self._state_machine.history(DEFAULT, name)
         }
 
     async def check_write(
@@ -48,8 +48,8 @@ class ConfigEdits:
         command = await self._cluster.build_command(
             path, data, DEFAULT, if_version, "", secret, self._clock.now() + timeout
         )
-        current = self._machine.get(DEFAULT, command.name)
-        proposed = self._machine.preview(command)
+        current = self._state_machine.get(DEFAULT, command.name)
+        proposed = self._state_machine.preview(command)
         assert proposed is not None
         errors, missing = await self._values.check(command.name, proposed, timeout / 2)
         if not errors:

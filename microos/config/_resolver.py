@@ -32,7 +32,7 @@ from microos.config._messages import DocumentChanged, StoredDocument
 from microos.config._paths import DEFAULT, parse_path
 from microos.config._typed import parse_assignments
 from microos.errors import LimitError
-from microos.raft.composite import MachineRestored
+from microos.raft.composite import StateMachineRestored
 from microos.settings import ConfigSettings
 
 T = TypeVar("T")
@@ -56,7 +56,7 @@ class ConfigResolver:
         self._clock = kernel.runtime.clock
         self._suffixes = ("", *dict.fromkeys(f"@{scope}" for scope in (*services, node_name)))
         self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
-        self._machine = self.cluster.machine
+        self._state_machine = self.cluster.state_machine
         self._watches = WatchRegistry()
         self._in_view: dict[StoredDocument, None] = {}
         """On an untrusted client, the documents in the previous view."""
@@ -115,13 +115,13 @@ class ConfigResolver:
         for suffix in self._suffixes:
             if suffix == at + scope:
                 documents.append(document)
-            elif item := self._machine.get(DEFAULT, base + suffix):
+            elif item := self._state_machine.get(DEFAULT, base + suffix):
                 documents.append(item.document)
         return documents + self._in_above(base, environment)
 
     def names(self, namespace: str) -> list[str]:
         """Return the sorted names of the documents in all layers."""
-        known = set(self._machine.names(namespace))
+        known = set(self._state_machine.names(namespace))
         if namespace == DEFAULT:
             for source in (*self._below, *self._above):
                 known.update(source.documents)
@@ -137,7 +137,7 @@ class ConfigResolver:
             "cluster",
             "",
             "stale" if problem else "ok",
-            len(self._machine.names(DEFAULT)),
+            len(self._state_machine.names(DEFAULT)),
             None if problem else 0.0,
             problem,
         )
@@ -157,7 +157,7 @@ class ConfigResolver:
         """Return the cluster's document, followed by the scoped documents that apply here."""
         found = []
         for suffix in self._suffixes:
-            item = self._machine.get(namespace, name + suffix)
+            item = self._state_machine.get(namespace, name + suffix)
             if item is not None:
                 found.append(item.document)
         return found
@@ -265,13 +265,16 @@ class ConfigResolver:
         match event:
             case DocumentChanged():
                 self._notify_document(event.namespace, event.name)
-            case MachineRestored() if self._kernel.local.is_untrusted:
+            case StateMachineRestored() if self._kernel.local.is_untrusted:
                 # An untrusted client restores a view whenever any document in it changes.
-                before, self._in_view = self._in_view, dict.fromkeys(self._machine.documents())
+                before, self._in_view = (
+                    self._in_view,
+                    dict.fromkeys(self._state_machine.documents()),
+                )
                 for item in before | self._in_view:
                     if item not in before or item not in self._in_view:
                         self._notify_document(*item.key)
-            case MachineRestored():
+            case StateMachineRestored():
                 for key in self._watches:
                     self._watches.notify(key)
 

@@ -37,13 +37,13 @@ from microos.config._documents import TIMEOUT
 from microos.config._layers import (
     apply_changes,
 )
-from microos.config._machine import decode_plain
 from microos.config._paths import DEFAULT, document_name
 from microos.config._resolver import ConfigResolver
 from microos.config._secrets import (
     decrypt_secrets,
     may_contain_secrets,
 )
+from microos.config._state_machine import decode_plain
 from microos.config._typed import convert_to_declared
 from microos.errors import RejectedError
 from microos.gossip.members import GossipMember
@@ -89,7 +89,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
         await self._kernel.log.barrier(timeout=self._time_left(deadline))
         # Read only the cluster layer, so that node-local values don't leak into the write.
-        document = cluster.machine.get(namespace, document_name(path))
+        document = cluster.state_machine.get(namespace, document_name(path))
         documents = [] if document is None else [document.document]
         data = encode_in_order(cluster.plain_at(path, namespace, documents, "encrypted"))
         if may_contain_secrets(data):
@@ -97,7 +97,9 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
                 f"config {path!r} contains a secret, which `update` would store as plaintext; "
                 "use `set` with secret=True"
             )
-        return _ValueSnapshot(data, cluster.machine.version_of(namespace, document_name(path)))
+        return _ValueSnapshot(
+            data, cluster.state_machine.version_of(namespace, document_name(path))
+        )
 
     async def write(self, before: _ValueSnapshot, after: _ValueSnapshot, deadline: float) -> None:
         await self._resolver.cluster.commit(
@@ -190,7 +192,7 @@ class ConfigValue(Handle, Generic[T]):
         """The document's version in the local replica."""
         name = document_name(self._path)
         self._cluster.require_read(self._namespace, name)
-        return self._cluster.machine.version_of(self._namespace, name)
+        return self._cluster.state_machine.version_of(self._namespace, name)
 
     @in_caller
     async def set(

@@ -3,7 +3,7 @@
     event log:  [chunk][chunk][chunk][open chunk]◀─ new events
 
 Only the open chunk is mutable. Closed chunks are identical on every node and are stored in their
-own files (`event/_machine.py`), so a snapshot of the state machine only has to refer to them.
+own files (`event/_state_machine.py`), so a snapshot of the state machine only has to refer to them.
 """
 
 from array import array

@@ -18,15 +18,15 @@ from microos._storage.disk import Disk
 from microos._storage.files import read_file, replace_file, wrap_os_errors
 from microos.errors import StorageError
 from microos.event._chunk import decode_chunk
-from microos.event._machine import ClosedChunk, EventMachine
+from microos.event._state_machine import ClosedChunk, EventStateMachine
 
 
 class ChunkStore:
     """Reads, writes and deletes this node's replicas of closed chunks."""
 
-    def __init__(self, disk: Disk, machine: EventMachine) -> None:
+    def __init__(self, disk: Disk, state_machine: EventStateMachine) -> None:
         self._disk = disk
-        self._machine = machine
+        self._state_machine = state_machine
         self._files: set[str] = set()
         """The chunk files that exist and aren't known to be damaged."""
         self._needed: set[str] | None = None
@@ -42,30 +42,30 @@ class ChunkStore:
         Raises:
             StorageError: If the data directory can't be read.
         """
-        if self._machine.keeps_files:
+        if self._state_machine.keeps_files:
             async with self._writing:
                 with wrap_os_errors("old events"):
                     self._files = set(await self._disk.names())
 
     def holds(self, closed: ClosedChunk) -> bool:
         """Return whether this node stores the chunk, or has queued it to be written to disk."""
-        if self._machine.keeps_files:
-            return closed.file in self._files or self._machine.is_unsaved(closed.file)
-        return closed.file in self._machine.recent
+        if self._state_machine.keeps_files:
+            return closed.file in self._files or self._state_machine.is_unsaved(closed.file)
+        return closed.file in self._state_machine.recent
 
     def assigned(self) -> list[ClosedChunk]:
         """Return the chunks that this node is responsible for storing, newest first."""
         chunks, size = [], 0
-        for closed in reversed(self._machine.closed):
+        for closed in reversed(self._state_machine.closed):
             size += closed.size
-            if size > limits.EVENTS_IN_MEMORY and not self._machine.keeps_files:
+            if size > limits.EVENTS_IN_MEMORY and not self._state_machine.keeps_files:
                 break
             chunks.append(closed)
         return chunks
 
     async def read(self, closed: ClosedChunk) -> bytes | None:
         """Return the contents of a chunk's file, or None if it is missing or damaged."""
-        if not self._machine.keeps_files:
+        if not self._state_machine.keeps_files:
             return None
         try:
             data = await read_file(self._disk, closed.file)
@@ -84,10 +84,10 @@ class ChunkStore:
         Raises:
             StorageError: If the file can't be written.
         """
-        if self._machine.keeps_files:
+        if self._state_machine.keeps_files:
             await self._write(closed.file, data)
         else:
-            self._machine.cache(closed, decode_chunk(data))
+            self._state_machine.cache(closed, decode_chunk(data))
 
     async def flush(self) -> None:
         """Write any unsaved chunks to disk.
@@ -96,10 +96,10 @@ class ChunkStore:
             StorageError: If a file can't be written.
         """
         needed = self._current()
-        for file, data in self._machine.unsaved().items():
+        for file, data in self._state_machine.unsaved().items():
             if file in needed:
                 await self._write(file, data)
-            self._machine.saved(file)
+            self._state_machine.saved(file)
 
     async def save(self) -> None:
         """Write the files that the next snapshot refers to, and delete unreferenced ones.
@@ -133,7 +133,7 @@ class ChunkStore:
                         await self._disk.remove(name)
 
     def _current(self) -> set[str]:
-        return {closed.file for closed in self._machine.closed}
+        return {closed.file for closed in self._state_machine.closed}
 
     async def _write(self, file: str, data: bytes) -> None:
         async with self._writing:

@@ -24,7 +24,7 @@ from microos._telemetry.log_record import log_event
 from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
 from microos.event._delivery import DeadLetter
-from microos.event._group_machine import GroupMachine
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._record import BROKER_POSITIONS, PARTITIONS, decode_record
 from microos.event._store import READ_WAIT, EventBroker, EventStore
 from microos.event._topic import (
@@ -91,7 +91,7 @@ class DelegatedOperations:
         kernel: Kernel,
         store: EventStore,
         broker: EventBroker | None,
-        machine: GroupMachine,
+        state_machine: GroupStateMachine,
         publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
         list_groups: Callable[[], Awaitable[list[GroupInfo]]],
     ) -> None:
@@ -100,7 +100,7 @@ class DelegatedOperations:
         self._clock = kernel.runtime.clock
         self._store = store
         self._broker = broker
-        self._machine = machine
+        self._state_machine = state_machine
         self._publish_dead_letter = publish_dead_letter
         self._dead_letters = MemberQuery(
             kernel,
@@ -145,7 +145,7 @@ class DelegatedOperations:
         with rejecting_invalid_topics():
             check_topic(request.topic)
         require_read(self._access, [request.topic])
-        group = self._machine.groups.get(request.group)
+        group = self._state_machine.groups.get(request.group)
         if not (
             group is not None
             and self._access.runs(group.service)
@@ -176,7 +176,7 @@ class DelegatedOperations:
 
     def visible_groups(self, groups: list[GroupInfo]) -> list[GroupInfo]:
         """Return the current actor's own groups, and those whose topics it may read."""
-        access, known = self._access, self._machine.groups
+        access, known = self._access, self._state_machine.groups
         return [
             group
             for group in groups

@@ -5,7 +5,7 @@
                                                        └─ 1, 2, 4 … 60 s ─┴─▶ dead letter
 
 `event/_subscriber.py` drives the core: it reads the events, runs the handler and commits the
-offsets to the replicated state machine in `event/_group_machine.py`.
+offsets to the replicated state machine in `event/_group_state_machine.py`.
 
 Normally, a delivery attempt starts before it is recorded in the Raft log, so a poison event could
 crash the process without leaving a trace. The consumer therefore takes increasingly strict
@@ -37,7 +37,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos.event._group_machine import Intervention, PartitionProgress, UnackedEvent
+from microos.event._group_state_machine import Intervention, PartitionProgress, UnackedEvent
 from microos.event._record import (
     FAILED_ATTEMPTS,
     FAILED_GROUP,

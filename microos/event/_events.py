@@ -23,8 +23,7 @@ from microos._values import UNTYPED
 from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
 from microos.event._delegated import GroupInfo
-from microos.event._group_machine import DeleteGroup, FailingAction, GroupMachine
-from microos.event._machine import Retention, SetRetention
+from microos.event._group_state_machine import DeleteGroup, FailingAction, GroupStateMachine
 from microos.event._parts import EventParts
 from microos.event._reader import PageIterator
 from microos.event._record import (
@@ -32,6 +31,7 @@ from microos.event._record import (
     FailedEvent,
     decode_event,
 )
+from microos.event._state_machine import Retention, SetRetention
 from microos.event._store import EventPage
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
@@ -383,7 +383,7 @@ class Events(Handle):
                 "`microos event groups` and `microos policy list`"
             )
         if not self._kernel.local.is_untrusted:
-            self._parts.consumer_groups.machine.authorize_deletion(group, self._access)
+            self._parts.consumer_groups.state_machine.authorize_deletion(group, self._access)
         change = MultiStepChange()
         if self._broker is not None and not found.consumers:
             # The offsets go first, because only a listed group can be deleted again.
@@ -392,7 +392,7 @@ class Events(Handle):
             await self._broker.delete_group(group)
             change.progress = f"the offsets of consumer group {group!r} were deleted"
         with change:
-            await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
+            await self._kernel.log.execute(GroupStateMachine, DeleteGroup(group), timeout=timeout)
 
     async def retention(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from microos._telemetry.metric_registry import MetricFamily, Sample
-from microos.event._group_machine import ConsumerGroup, GroupMachine
+from microos.event._group_state_machine import ConsumerGroup, GroupStateMachine
 from microos.event._reader import PageIterator, StoreReads
 from microos.event._record import StoredEvent, decode_record
 from microos.event._store import EventBroker
@@ -18,16 +18,16 @@ class LagMeter:
     """Counts the events that a group has yet to handle, in the store and in the broker."""
 
     def __init__(
-        self, machine: GroupMachine, reads: StoreReads, broker: EventBroker | None
+        self, state_machine: GroupStateMachine, reads: StoreReads, broker: EventBroker | None
     ) -> None:
-        self._machine = machine
+        self._state_machine = state_machine
         self._reads = reads
         self._broker = broker
         self._handled_until: dict[str, tuple[ConsumerGroup, tuple[str, ...], int]] = {}
         """For each group and its patterns, a position up to which it has no lag."""
 
     async def collect(self, timeout: float) -> list[MetricFamily]:
-        names = sorted(self._machine.groups)
+        names = sorted(self._state_machine.groups)
         samples = [
             Sample((name,), float((await self.measure(name, with_age=False))[0])) for name in names
         ]
@@ -36,7 +36,7 @@ class LagMeter:
 
     async def measure(self, name: str, *, with_age: bool = True) -> tuple[int, float]:
         """Return a group's lag, and the Unix time of its oldest unhandled event or else 0."""
-        group = self._machine.groups.get(name)
+        group = self._state_machine.groups.get(name)
         if group is None:
             return 0, 0.0
         lag, oldest = await self._in_store(name, group)
@@ -46,7 +46,7 @@ class LagMeter:
         return min(lag, LAG_MAX), oldest
 
     async def _in_store(self, name: str, group: ConsumerGroup) -> tuple[int, float]:
-        known = self._machine.groups
+        known = self._state_machine.groups
         if len(self._handled_until) > len(known):
             self._handled_until = {n: each for n, each in self._handled_until.items() if n in known}
         progress = [partition.progress for partition in group.partitions]

@@ -1,6 +1,6 @@
 """The event log on a member: publishing, reading and disk space management.
 
-    publish ─▶ Raft log ─▶ `EventMachine` on every member ─▶ read
+    publish ─▶ Raft log ─▶ `EventStateMachine` on every member ─▶ read
                              open chunk, newest chunks           from memory
                              older chunks                        from files, else from other members
 
@@ -24,23 +24,23 @@ from microos._execution.handle import in_caller
 from microos.errors import MicroosError, UnavailableError
 from microos.event._chunk import EventChunk, EventFilter, decode_chunk
 from microos.event._chunk_store import ChunkStore
-from microos.event._machine import (
+from microos.event._publisher import EventPublisher
+from microos.event._record import StoredEvent
+from microos.event._remote import RemoteLog
+from microos.event._replication import ChunkReplication
+from microos.event._state_machine import (
     ChunkRemoved,
     ClosedChunk,
-    EventMachine,
+    EventStateMachine,
     PublishingPaused,
     PublishingResumed,
     PublishResult,
     Retention,
     SetRetention,
 )
-from microos.event._publisher import EventPublisher
-from microos.event._record import StoredEvent
-from microos.event._remote import RemoteLog
-from microos.event._replication import ChunkReplication
 from microos.event._store import READ, EventPage, ReadEventsRequest
 from microos.event._topic import check_patterns, may_read, rejecting_invalid_topics, require_read
-from microos.raft.composite import MachineRestored
+from microos.raft.composite import StateMachineRestored
 
 DISK_RESERVE = 256 * limits.MIB
 DISK_RESERVE_FRACTION = 0.125
@@ -79,11 +79,13 @@ class EventLog:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self.machine = EventMachine()
-        self.machine.keeps_files = kernel.settings.data_dir is not None or kernel.runtime.is_shared
+        self.state_machine = EventStateMachine()
+        self.state_machine.keeps_files = (
+            kernel.settings.data_dir is not None or kernel.runtime.is_shared
+        )
         self._changed = trio.Event()
-        self._store = ChunkStore(kernel.runtime.disk, self.machine)
-        self._replication = ChunkReplication(kernel, self.machine, self._store)
+        self._store = ChunkStore(kernel.runtime.disk, self.state_machine)
+        self._replication = ChunkReplication(kernel, self.state_machine, self._store)
         self._loaded: dict[str, EventChunk] = {}
         """An LRU cache of decoded chunks by file name, with the most recently used one last."""
         self._publisher = EventPublisher(kernel)
@@ -94,11 +96,11 @@ class EventLog:
         """Ensures that expired chunks are loaded one at a time, to bound memory use."""
         self._has_old_files = False
         """Whether the files of expired chunks may still be on disk."""
-        kernel.machines.register(self.machine, self._on_event, members_only=True)
+        kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
         kernel.gateway.serve(READ, self._serve_untrusted_read, while_draining=True)
-        if self.machine.keeps_files:
-            kernel.machines.on_snapshot(self._store.save)
+        if self.state_machine.keeps_files:
+            kernel.state_machines.on_snapshot(self._store.save)
             kernel.tasks.on_start(self._manage_disk_space)
 
     def on_expired(self, callback: Callable[[EventChunk], Awaitable[None]]) -> None:
@@ -106,7 +108,7 @@ class EventLog:
         self._on_expired.append(callback)
 
     def _on_event(self, event: object) -> None:
-        if isinstance(event, MachineRestored):
+        if isinstance(event, StateMachineRestored):
             self._replication.wake()
             self._has_old_files |= not self._kernel.log.is_local
         # Don't report Raft log entries replayed during startup, because a previous leader has
@@ -114,9 +116,9 @@ class EventLog:
         reports = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
         if isinstance(event, ChunkRemoved):
             if reports:
-                chunk = self.machine.chunk_in_memory(event.closed)
+                chunk = self.state_machine.chunk_in_memory(event.closed)
                 self._kernel.tasks.spawn(partial(self._expired, chunk or event.closed))
-            self.machine.evict(event.closed.file)
+            self.state_machine.evict(event.closed.file)
             self._has_old_files = True
         elif isinstance(event, PublishingPaused | PublishingResumed) and reports:
             self._kernel.runtime.observe("event", event)
@@ -145,7 +147,7 @@ class EventLog:
 
     async def end(self) -> int:
         """See `EventStore`."""
-        return self.machine.last if self._kernel.log.is_local else await self._remote.end()
+        return self.state_machine.last if self._kernel.log.is_local else await self._remote.end()
 
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
@@ -156,11 +158,11 @@ class EventLog:
         self, after: int, event_filter: EventFilter, until: float
     ) -> EventPage | None:
         """Like `read`, but return None if this node doesn't store the log."""
-        if after < self.machine.last or self._clock.now() >= until:
+        if after < self.state_machine.last or self._clock.now() >= until:
             # Yield to the scheduler explicitly, because this path may skip the wait below.
             await trio.lowlevel.checkpoint()
         while self._kernel.log.is_local:  # This node may become an observer at any time.
-            if after < self.machine.last:
+            if after < self.state_machine.last:
                 page = await self._next_page(after, event_filter)
                 if page.events or page.missing or self._clock.now() >= until:
                     return page
@@ -174,7 +176,7 @@ class EventLog:
 
     async def _next_page(self, after: int, event_filter: EventFilter) -> EventPage:
         """Return the next page of matching events, which may be empty."""
-        end, found = self.machine.last, list[StoredEvent]()
+        end, found = self.state_machine.last, list[StoredEvent]()
 
         def take(part: Iterator[StoredEvent]) -> bool:
             found.extend(part)
@@ -192,7 +194,7 @@ class EventLog:
                 event_filter, limit=limit, offset=offset, reverse=reverse
             )
         found: list[StoredEvent] = []
-        size, position = 0, self.machine.last
+        size, position = 0, self.state_machine.last
 
         def take(part: Iterator[StoredEvent]) -> bool:
             nonlocal offset, size, position
@@ -250,8 +252,8 @@ class EventLog:
     ) -> list[ClosedChunk | EventChunk]:
         """Return the chunks that may contain matching events, in scan order."""
         # This reference stays valid even if the open chunk is closed during the scan.
-        chunks: list[ClosedChunk | EventChunk] = [self.machine.open]
-        for each in reversed(self.machine.closed):
+        chunks: list[ClosedChunk | EventChunk] = [self.state_machine.open]
+        for each in reversed(self.state_machine.closed):
             if not reverse and each.last <= after:
                 # Stop early: most readers are near the tail, and there can be thousands of chunks.
                 break
@@ -305,7 +307,7 @@ class EventLog:
         """Load a chunk from memory, disk or another member. Return None if it is unavailable."""
         if isinstance(closed, EventChunk):
             return closed
-        chunk = self.machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
+        chunk = self.state_machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
         if chunk is None:
             data = await self._store.read(closed) or await self._replication.fetch(closed)
             if data is None:
@@ -324,7 +326,7 @@ class EventLog:
         because the next snapshot may not be taken for a long time.
         """
         while True:
-            if self.machine.is_paused:
+            if self.state_machine.is_paused:
                 await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL_PAUSED)
             else:
                 if not self._has_old_files:
@@ -332,14 +334,16 @@ class EventLog:
                 await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL)
             try:
                 # Don't delete files that `_expired` is still reading.
-                if self.machine.is_paused or (self._has_old_files and not self._expiring.locked()):
+                if self.state_machine.is_paused or (
+                    self._has_old_files and not self._expiring.locked()
+                ):
                     self._has_old_files = False
                     await self._store.remove_old()
                 if self._kernel.log.leads():
                     free, size = await self._kernel.runtime.disk.space()
                     is_short = free < min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
                     # The pause command also enforces the retention policy.
-                    if is_short or self.machine.is_paused:
+                    if is_short or self.state_machine.is_paused:
                         await self._publisher.pause(is_short)
             except (MicroosError, OSError):
                 self._has_old_files = True  # Retry in the next round.

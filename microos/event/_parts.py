@@ -17,7 +17,7 @@ from microos._cluster.kernel import Kernel
 from microos.errors import UnavailableError
 from microos.event._delegated import DelegatedOperations, GroupInfo
 from microos.event._delivery import DeadLetter
-from microos.event._group_machine import GroupMachine
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._lag import LagMeter
 from microos.event._log import EventLog
 from microos.event._publisher import EventPublisher
@@ -43,7 +43,13 @@ class EventParts:
     """
 
     def __init__(
-        self, kernel: Kernel, messages: MessageBus, groups: GroupMachine, *, name: str, origin: str
+        self,
+        kernel: Kernel,
+        messages: MessageBus,
+        groups: GroupStateMachine,
+        *,
+        name: str,
+        origin: str,
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock

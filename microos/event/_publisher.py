@@ -9,8 +9,8 @@ from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import in_caller
 from microos.errors import UncertainError
-from microos.event._machine import (
-    EventMachine,
+from microos.event._state_machine import (
+    EventStateMachine,
     PausePublishing,
     PublishEvents,
     PublishResult,
@@ -50,20 +50,22 @@ class EventPublisher:
 
     async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`."""
-        result = await self._kernel.log.execute(EventMachine, command, timeout=timeout)
+        result = await self._kernel.log.execute(EventStateMachine, command, timeout=timeout)
         assert isinstance(result, RetentionResult)
         return result.retention
 
     async def pause(self, is_paused: bool) -> None:
         """Pause or resume publishing throughout the cluster."""
-        await self._kernel.log.execute(EventMachine, PausePublishing(is_paused), timeout=TIMEOUT)
+        await self._kernel.log.execute(
+            EventStateMachine, PausePublishing(is_paused), timeout=TIMEOUT
+        )
 
     async def _commit(
         self, requests: list[Sequence[bytes]], timeout: float, session: NodeSession | None
     ) -> list[PublishResult]:
         command = PublishEvents(tuple(record for records in requests for record in records))
         result = await self._kernel.log.execute(
-            EventMachine, command, timeout=timeout, session=session
+            EventStateMachine, command, timeout=timeout, session=session
         )
         assert isinstance(result, PublishResult)
         parts = []

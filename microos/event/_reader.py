@@ -50,7 +50,7 @@ class StoreReads:
     @property
     def history(self) -> int:
         """Changes whenever the store's positions lose their meaning."""
-        return self._kernel.machines.history
+        return self._kernel.state_machines.history
 
     def broker_for(self, event_filter: EventFilter, after: int | None = None) -> EventBroker | None:
         """Return the broker if it holds a filter's one pattern, and reject `after` if it does."""
@@ -96,17 +96,17 @@ class StoreReads:
         Raises:
             UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
         """
-        machines = self._kernel.machines
+        state_machines = self._kernel.state_machines
         while True:
             require_read(self._access, event_filter.patterns)
             if history != self.history:
                 # The new history reuses positions, so its events would otherwise be skipped.
                 history = self.history
-                after = min(after, machines.forked_at - 1)
+                after = min(after, state_machines.forked_at - 1)
             page = None
             with (
                 self._kernel.access_control.until_rules_change(),
-                machines.until_history_replaced(),
+                state_machines.until_history_replaced(),
             ):
                 page = await next_page(self.store, self._clock, after, event_filter)
             if page is None:  # The authorization policy or the history has changed.

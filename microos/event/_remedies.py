@@ -1,8 +1,8 @@
 """Lists, retries and skips the failing events and dead letters of consumer groups.
 
-The group state machine (`_group_machine.py`) knows which events have failed and decides between
-concurrent requests, while the event store supplies the payloads. A dead letter is retried in three
-steps, because no transaction spans that state machine and the event log, let alone Kafka:
+The group state machine (`_group_state_machine.py`) knows which events have failed and decides
+between concurrent requests, while the event store supplies the payloads. A dead letter is retried
+in three steps, because no transaction spans that state machine and the event log, let alone Kafka:
 
     claim it ─▶ republish it under a deterministic ID ─▶ mark it as retried
 
@@ -35,14 +35,14 @@ from microos._values import UNTYPED
 from microos.errors import ConflictError, MicroosError, NoQuorumError, RejectedError, UncertainError
 from microos.event._chunk import EventFilter
 from microos.event._delegated import GroupInfo
-from microos.event._group_machine import (
+from microos.event._group_state_machine import (
     DeadLetterState,
     DiscardDeadLetters,
     EventOperator,
     FailedAttempt,
     FailingAction,
     GroupCommandApplied,
-    GroupMachine,
+    GroupStateMachine,
     OperatorCommand,
     ResolveDeadLetters,
     ResolveFailing,
@@ -190,7 +190,7 @@ class EventFailures:
         kernel: Kernel,
         store: EventStore,
         broker: EventBroker | None,
-        machine: GroupMachine,
+        state_machine: GroupStateMachine,
         name: str,
         append: Callable[[str, Sequence[EventRecord], float], Awaitable[object]],
         scan: Callable[[EventFilter, int], AsyncIterator[tuple[StoredEvent, ...]]],
@@ -200,7 +200,7 @@ class EventFailures:
         self._clock = kernel.runtime.clock
         self._store = store
         self._broker = broker
-        self._machine = machine
+        self._state_machine = state_machine
         self._name = name
         self._append = append
         self._scan = scan
@@ -254,7 +254,7 @@ class EventFailures:
 
     async def first_position(self) -> int:
         """Return a position below which all dead letters have expired."""
-        if not any(each.count(self._first) for each in self._machine.failures.values()):
+        if not any(each.count(self._first) for each in self._state_machine.failures.values()):
             return self._first
         self._first = await self.oldest_position() or self._first
         return self._first
@@ -270,11 +270,11 @@ class EventFailures:
     def summarize(self, first: int) -> list[GroupInfo]:
         """Return every group, with a lag of 0, given the result of `first_position`."""
         found = []
-        for name, group in sorted(self._machine.groups.items()):
-            failing = self._machine.failing(name).values()
+        for name, group in sorted(self._state_machine.groups.items()):
+            failing = self._state_machine.failing(name).values()
             nodes = tuple(consumer.node for _, consumer in group.consumers)
             stuck = sum(_is_stuck(*each) for each in failing)
-            dead = self._machine.failures[name].count(first)
+            dead = self._state_machine.failures[name].count(first)
             found.append(
                 GroupInfo(name, group.patterns, nodes, 0, len(failing), stuck, dead, group.service)
             )
@@ -309,7 +309,7 @@ class EventFailures:
 
     def _require_group(self, name: str) -> tuple[str, ...]:
         """Return the topic patterns of a group that exists and that the caller may read."""
-        group = self._machine.groups.get(name)
+        group = self._state_machine.groups.get(name)
         if group is None:
             raise RejectedError(
                 f"consumer group {name!r} does not exist; run `microos event groups` to list the "
@@ -320,10 +320,10 @@ class EventFailures:
 
     def _candidates(self, group: str, first: int, *, is_dead: bool) -> list[_FoundFailure]:
         if is_dead:
-            letters = sorted(self._machine.failures[group].unresolved(first))
+            letters = sorted(self._state_machine.failures[group].unresolved(first))
             return [_FoundFailure(position, topic, is_dead=True) for position, topic in letters]
         found = []
-        for position, (event, error) in sorted(self._machine.failing(group).items()):
+        for position, (event, error) in sorted(self._state_machine.failing(group).items()):
             topic, text, time = (error.topic, error.error, error.time) if error else ("", "", 0.0)
             if event.crashes:
                 text = "the process crashed while it was handling the event"
@@ -446,7 +446,7 @@ class EventFailures:
     async def _discard(self, request: _DiscardRequest) -> int:
         first = await self.first_position()
         self._require_group(request.group)
-        failures, by, count = self._machine.failures[request.group], self.operator(), 0
+        failures, by, count = self._state_machine.failures[request.group], self.operator(), 0
         with MultiStepChange() as change:
             for topic in sorted({*failures.unlisted, *(t for _, t in failures.unresolved(first))}):
                 if may_see(self._access, topic + DEAD_LETTER_SUFFIX):
@@ -511,7 +511,7 @@ class EventFailures:
             done: The IDs of the redeliveries that are known to have been published already.
             change: Records what has taken effect.
         """
-        is_tracked = group in self._machine.groups
+        is_tracked = group in self._state_machine.groups
 
         async def mark(state: DeadLetterState, positions: Sequence[int]) -> Sequence[int]:
             if not (is_tracked and positions):
@@ -550,7 +550,7 @@ class EventFailures:
 
     async def _execute(self, command: OperatorCommand, timeout: float) -> GroupCommandApplied:
         with on_behalf_of(None):
-            return await self._kernel.log.execute(GroupMachine, command, timeout=timeout)
+            return await self._kernel.log.execute(GroupStateMachine, command, timeout=timeout)
 
 
 def _is_stuck(event: UnackedEvent, error: FailedAttempt | None) -> bool:

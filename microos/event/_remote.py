@@ -13,8 +13,8 @@ from microos._cluster.kernel import Kernel
 from microos._execution.handle import in_caller
 from microos.errors import MicroosError, NoQuorumError, UnavailableError
 from microos.event._chunk import EventFilter
-from microos.event._machine import PublishResult, Retention, SetRetention
 from microos.event._publisher import EventPublisher
+from microos.event._state_machine import PublishResult, Retention, SetRetention
 from microos.event._store import READ, READ_WAIT, EventPage, ReadEventsRequest
 from microos.event._topic import awaits_token
 from microos.rpc.messages import LONG_POLL

@@ -40,7 +40,7 @@ from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._chunk import EventChunk
 from microos.event._chunk_store import ChunkStore
-from microos.event._machine import ClosedChunk, EventMachine
+from microos.event._state_machine import ClosedChunk, EventStateMachine
 from microos.gossip.members import GossipMember, MemberState
 
 CHUNK = "microos.event.chunk"
@@ -113,11 +113,11 @@ _decode_range: Decoder[ChunkRange] = Decoder(ChunkRange)
 class ChunkReplication:
     """Fetches missing chunks from other nodes, and serves local chunks to them."""
 
-    def __init__(self, kernel: Kernel, machine: EventMachine, store: ChunkStore) -> None:
+    def __init__(self, kernel: Kernel, state_machine: EventStateMachine, store: ChunkStore) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._random = kernel.runtime.random("events")
-        self._machine = machine
+        self._state_machine = state_machine
         self._store = store
         self._wakeup = trio.Event()
         self._has_joined = False
@@ -330,7 +330,7 @@ class ChunkReplication:
         # Other nodes may continue publishing indefinitely, so extend the handover range only once,
         # after the application has stopped.
         if self._handover_end is not None:
-            self._handover_end = self._machine.last
+            self._handover_end = self._state_machine.last
 
     def _backlog(self) -> HandoverBacklog | None:
         """Return the backlog of closed chunks that are under-replicated on the remaining nodes.
@@ -338,7 +338,7 @@ class ChunkReplication:
         The open chunk is part of the Raft state, so it is handed over by
         `_cluster/shutdown/vote_handover.py`.
         """
-        held = [closed for closed in self._machine.closed if self._store.holds(closed)]
+        held = [closed for closed in self._state_machine.closed if self._store.holds(closed)]
         staying = {
             member.node_id: advert_of(member)
             for member in self._kernel.members.staying()
@@ -349,7 +349,7 @@ class ChunkReplication:
         if not staying:
             return self._unclaimed(held)
         if held and self._handover_end is None:
-            self._handover_end = self._machine.last
+            self._handover_end = self._state_machine.last
             self._kernel.tasks.spawn(self._poll_recipients)
         remaining, only_here = 0, []
         for closed in held:
@@ -382,7 +382,7 @@ class ChunkReplication:
 
     def _unclaimed(self, held: Sequence[ClosedChunk]) -> HandoverBacklog | None:
         """Report the application events that would be lost when the last nodes shut down."""
-        chunks: list[EventChunk | ClosedChunk] = [*held, self._machine.open]
+        chunks: list[EventChunk | ClosedChunk] = [*held, self._state_machine.open]
         count = len({t for chunk in chunks for t in chunk.topics if not t.startswith("microos.")})
         if not count or self._kernel.log.is_durable():
             return None
@@ -426,12 +426,12 @@ class ChunkReplication:
     def _send_inventory(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         if body == encode(True):
             self.wake()  # The sender is shutting down, so fetch its chunks while we still can.
-        closed, assigned = self._machine.closed, self._store.assigned()
+        closed, assigned = self._state_machine.closed, self._store.assigned()
         lacking = tuple(each.first for each in closed if not self._store.holds(each))
         declined = closed[-len(assigned) - 1].first if len(assigned) < len(closed) else 0
         progress = self._kernel.log.progress()
         return encode(
-            ChunkInventory(self._machine.last, lacking, declined, self._is_stopping, progress)
+            ChunkInventory(self._state_machine.last, lacking, declined, self._is_stopping, progress)
         )
 
     async def _send_chunk(self, call: IncomingCall) -> bytes:
@@ -450,9 +450,9 @@ class ChunkReplication:
         return data[part.offset : end]
 
     async def _read_chunk(self, file: str) -> bytes:
-        closed = next((each for each in self._machine.closed if each.file == file), None)
+        closed = next((each for each in self._state_machine.closed if each.file == file), None)
         if closed is not None:
-            chunk = self._machine.chunk_in_memory(closed)
+            chunk = self._state_machine.chunk_in_memory(closed)
             data = await self._store.read(closed) if chunk is None else chunk.encode()
             if data is not None:
                 return data

@@ -1,8 +1,8 @@
 """The consumers on this node, each of which runs one durable handler in its consumer group.
 
-    `_group_machine.py`  partition assignment  ─┐
-    `_store.py`          events                 ├─▶ `_delivery.py` ─▶ `_attempts.py` ─▶ handler
-    offset commits      ◀── every 0.1 s ───────┘
+    `_group_state_machine.py`  assignments ──────┐
+    `_store.py`                events            ├─▶ `_delivery.py` ─▶ `_attempts.py` ─▶ handler
+    offset commits             ◀── every 0.1 s ──┘
 
 Like lock ownership, group membership is tied to a session. If the session is lost, the partitions
 may already have been reassigned to another consumer, so the node cancels the running handlers and
@@ -54,13 +54,13 @@ from microos.event._attempts import Attempt, AttemptRunner
 from microos.event._chunk import EventChunk, EventFilter
 from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._follower import next_page
-from microos.event._group_machine import (
+from microos.event._group_state_machine import (
     Command,
     CommitOffsets,
     FailedAttempt,
     GroupChanged,
     GroupCommandApplied,
-    GroupMachine,
+    GroupStateMachine,
     Intervention,
     JoinGroup,
     LeaveGroup,
@@ -85,7 +85,7 @@ from microos.event._topic import (
     require_read,
 )
 from microos.event._transient import MessageSubscriber
-from microos.raft.composite import MachineRestored
+from microos.raft.composite import StateMachineRestored
 
 COMMIT_INTERVAL = 0.1
 """The minimum number of seconds between offset commits, unless a commit is urgent.
@@ -121,7 +121,7 @@ class ConsumerGroups:
     def __init__(
         self,
         kernel: Kernel,
-        machine: GroupMachine,
+        state_machine: GroupStateMachine,
         store: EventStore,
         name: str,
         publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
@@ -130,9 +130,9 @@ class ConsumerGroups:
         self.store = store
         self.name = name
         self.publish_dead_letter = publish_dead_letter
-        self.machine = machine
-        kernel.machines.register(self.machine, self._on_event)
-        kernel.machines.add_audit_trail(lambda: self.machine.audit)
+        self.state_machine = state_machine
+        kernel.state_machines.register(self.state_machine, self._on_event)
+        kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
         self.consumers: list[GroupConsumer] = []
         self._expired = Counter(
             "microos_events_expired",
@@ -143,7 +143,7 @@ class ConsumerGroups:
 
     def _on_event(self, event: object) -> None:
         for consumer in self.consumers:
-            if isinstance(event, MachineRestored) or (
+            if isinstance(event, StateMachineRestored) or (
                 isinstance(event, GroupChanged) and event.group == consumer.declared.group
             ):
                 consumer.notify()
@@ -206,7 +206,7 @@ class ConsumerGroups:
 
     async def expired(self, chunk: EventChunk) -> None:
         """Report, for each group, the unhandled events in a chunk that retention has removed."""
-        for name, group in list(self.machine.groups.items()):
+        for name, group in list(self.state_machine.groups.items()):
             await trio.lowlevel.checkpoint()  # Counting can take up to 10 ms per group.
             count = group.unhandled(chunk)
             if count:
@@ -261,14 +261,18 @@ class LostMembership(NamedTuple):
     cancelled: list[Attempt]
     """The attempts whose handlers may still be running."""
 
-    async def release(self, kernel: Kernel, groups: GroupMachine) -> None:
+    async def release(self, kernel: Kernel, groups: GroupStateMachine) -> None:
         """Release the partitions once the handlers have exited, unless the session has expired."""
         for attempt in self.cancelled:
             await attempt.wait_ended()
         state = groups.groups.get(self.leave.group)
         if state and state.consumer((self.session.id, self.leave.consumer)) is not None:
             leave = partial(
-                kernel.log.execute, GroupMachine, self.leave, timeout=TIMEOUT, session=self.session
+                kernel.log.execute,
+                GroupStateMachine,
+                self.leave,
+                timeout=TIMEOUT,
+                session=self.session,
             )
             await kernel.log.give_back(self.session, leave)
 
@@ -396,7 +400,9 @@ class GroupConsumer:
                     nursery.start_soon(self._read, core, dispatcher)
                     nursery.start_soon(self._commit_offsets, core, session, dispatcher)
                     if self._lost is not None and self._lost.session.id != session.id:
-                        nursery.start_soon(self._lost.release, self._kernel, self._groups.machine)
+                        nursery.start_soon(
+                            self._lost.release, self._kernel, self._groups.state_machine
+                        )
                     await self._work(core, session, dispatcher)
                     nursery.cancel_scope.cancel()
                 await self._submit(session, LeaveGroup(declared.group, self._number))
@@ -445,7 +451,7 @@ class GroupConsumer:
             self._clock.wall(),
         )
         joined = await self._submit(session, join)
-        group = self._groups.machine.groups.get(name)
+        group = self._groups.state_machine.groups.get(name)
         consumer = session.id, self._number
         if group is None or group.consumer(consumer) is None:
             return  # The session has ended, or this node stalled and is leaving the group.
@@ -507,7 +513,7 @@ class GroupConsumer:
         while True:
             try:
                 data = await self._kernel.log.submit(
-                    GroupMachine.number,
+                    GroupStateMachine.number,
                     encode(command),
                     timeout=TIMEOUT,
                     session=session,
@@ -518,7 +524,7 @@ class GroupConsumer:
                 raise
             except MicroosError:
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-        return GroupMachine.unwrap(data)
+        return GroupStateMachine.unwrap(data)
 
     def _leave_denied(self) -> None:
         """Leave the group because a member has denied a request. Rejoining reports the reason."""
@@ -527,12 +533,12 @@ class GroupConsumer:
 
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
         """Reconcile the core's partitions with the replicated assignment."""
-        owned = self._groups.machine.owned(self.declared.group, (session.id, self._number))
-        group = self._groups.machine.groups.get(self.declared.group)
+        owned = self._groups.state_machine.owned(self.declared.group, (session.id, self._number))
+        group = self._groups.state_machine.groups.get(self.declared.group)
         is_evicted = group is None or group.consumer((session.id, self._number)) is None
         if is_evicted and not self._has_stalled:
             self._leave_denied()  # Another service has reclaimed the group's name.
-        failures = self._groups.machine.failures.get(self.declared.group)
+        failures = self._groups.state_machine.failures.get(self.declared.group)
         self._interventions = {} if failures is None else failures.interventions
         must_leave = self._must_leave
         new = [] if must_leave else sorted(owned.keys() - core.partitions)

@@ -123,7 +123,7 @@ class StoreDriver(StoreCoordinator):
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
             self.hand_over_on_stop()
             kernel.shutdown.on_stop(partial(wait_for_last_epoch, kernel))
-        kernel.machines.on_history_replaced(self._reset)
+        kernel.state_machines.on_history_replaced(self._reset)
         kernel.telemetry.add_queues(self._queues)
         kernel.telemetry.add_queues(self.updates.queues)
 

@@ -1,4 +1,4 @@
-"""Connects the durable bucket state machines (`_durable_machine.py`) to a node.
+"""Connects the durable bucket state machines (`_durable_state_machine.py`) to a node.
 
     write   ─▶ command on the Raft log, applied exactly once
     read    ─▶ query, on this node or on a member (`_cluster/consensus/ask_member/queries.py`)
@@ -11,10 +11,10 @@ The version check is sufficient to make an update atomic, so its read may be sta
 read barrier. A node with a replica simply reads that. An update that writes nothing has no version
 check, and therefore ends with a linearizable read, which must find the same version.
 
-Other nodes, and all updates of a contended key (`_durable_machine.py`), read at the leader, where
-they queue for the key's *turn*. The sole purpose of this queue is to reduce contention: without it,
-the nodes closest to the leader would starve the other nodes. It is therefore safe for an update to
-proceed without a turn, or after its turn has expired.
+Other nodes, and all updates of a contended key (`_durable_state_machine.py`), read at the leader,
+where they queue for the key's *turn*. The sole purpose of this queue is to reduce contention:
+without it, the nodes closest to the leader would starve the other nodes. It is therefore safe for
+an update to proceed without a turn, or after its turn has expired.
 """
 
 from collections import Counter, deque
@@ -47,14 +47,14 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.kv._durable_expiry import DurableExpiry
-from microos.kv._durable_machine import (
+from microos.kv._durable_state_machine import (
     DeclareDurableBucket,
     DurableConflict,
     DurableCounted,
     DurableIncrement,
     DurableKeysTouched,
-    DurableMachine,
     DurableNames,
+    DurableStateMachine,
     DurableWrite,
     DurableWritten,
     Entry,
@@ -160,16 +160,16 @@ class DurableStore:
     """Provides a node with access to durable buckets, and serves other nodes' requests.
 
     Args:
-        require_embedded: See `DurableMachine`.
+        require_embedded: See `DurableStateMachine`.
     """
 
     def __init__(self, kernel: Kernel, require_embedded: Callable[[str], None]) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._settings = kernel.settings.kv
-        self.machine = DurableMachine(require_embedded)
+        self.state_machine = DurableStateMachine(require_embedded)
         self.declared = DurableNames()
-        self._expiry = DurableExpiry(kernel, self.machine)
+        self._expiry = DurableExpiry(kernel, self.state_machine)
         self._applied = trio.Event()
         self._recent: deque[tuple[int, bytes, int]] = deque()
         """The revision, bucket and name hash of each change since `_recent_after`."""
@@ -210,16 +210,16 @@ class DurableStore:
             wait=POLL_WAIT,
             authorize=lambda poll: self._require("kv.read", poll.buckets),
         )
-        kernel.machines.register(self.declared)
-        kernel.machines.register(self.machine, self._on_event, members_only=True)
-        kernel.machines.on_history_replaced(lambda: self._wake_watchers(None))
+        kernel.state_machines.register(self.declared)
+        kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
+        kernel.state_machines.on_history_replaced(lambda: self._wake_watchers(None))
         kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:
             kernel.shutdown.add_handover("durable buckets", self._keys_at_risk)
 
     def _keys_at_risk(self) -> HandoverBacklog | None:
         """Report the keys that will be lost because the last nodes have no data directory."""
-        kernel, count = self._kernel, len(self.machine)
+        kernel, count = self._kernel, len(self.state_machine)
         if (
             not (count and kernel.log.is_local)
             or kernel.log.is_durable()
@@ -248,7 +248,7 @@ class DurableStore:
     def member_for_update(self, turn: BeginUpdateTurn) -> NodeId | None:
         """Return the member at which an update should take its turn. Thread-safe."""
         log = self._kernel.log
-        if turn.is_retry or not log.is_local or turn.name in self.machine.contended:
+        if turn.is_retry or not log.is_local or turn.name in self.state_machine.contended:
             return log.leader
         return self._kernel.node_id
 
@@ -263,7 +263,7 @@ class DurableStore:
         if member == self._kernel.node_id:
             if self._may_peek(turn):
                 # Any thread may read the replica, because the update verifies the entry's version.
-                entry = self.machine.get(turn.name)
+                entry = self.state_machine.get(turn.name)
                 # Only the node's thread can tell how much of a TTL is left.
                 if entry is None or not expiry_of(entry):
                     return entry
@@ -277,7 +277,7 @@ class DurableStore:
         """Return whether an update can read this node's replica without taking a turn."""
         if turn.is_retry or self._kernel.log.is_stale:
             return False
-        return turn.name not in self.machine.contended and turn.name not in self._turns
+        return turn.name not in self.state_machine.contended and turn.name not in self._turns
 
     def _is_in_touch_with(self, leader: NodeId) -> bool:
         """Return whether this node exchanges messages with the leader anyway, and may query it."""
@@ -300,7 +300,7 @@ class DurableStore:
             write = replace(write, requires_running_clock=True)
         while True:
             timeout = deadline - self._clock.now()
-            result = await self._kernel.log.execute(DurableMachine, write, timeout=timeout)
+            result = await self._kernel.log.execute(DurableStateMachine, write, timeout=timeout)
             if not isinstance(result, TtlClockPaused):
                 return result
             retry_at = self._clock.now() + PAUSED_CLOCK_DELAY
@@ -417,7 +417,7 @@ class DurableStore:
     def _require(self, operation: str, buckets: Iterable[str]) -> None:
         for bucket in dict.fromkeys(buckets):
             self._kernel.access.require(operation, bucket)
-            self.machine.require_embedded(bucket)
+            self.state_machine.require_embedded(bucket)
 
     def _authorize_read(self, request: DurableReadRequest) -> None:
         match request:
@@ -442,7 +442,7 @@ class DurableStore:
         if isinstance(event, TtlClockPaused):
             self._expiry.request_clock()
             return
-        revision = self.machine.revision
+        revision = self.state_machine.revision
         if isinstance(event, DurableKeysTouched):
             for name in event.names:
                 self._turns.end(name)
@@ -475,7 +475,7 @@ class DurableStore:
             )
 
     async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
-        machine = self.machine
+        state_machine = self.state_machine
         match request:
             case DurableGet(names):
                 entries, size = [], 0
@@ -486,14 +486,18 @@ class DurableStore:
                         break
                 return DurableReadResponse(entries)
             case DurableScan(prefix, after):
-                return DurableReadResponse(names=machine.scan(prefix, after, limits.KV_BULK_KEYS))
+                return DurableReadResponse(
+                    names=state_machine.scan(prefix, after, limits.KV_BULK_KEYS)
+                )
             case EndUpdateTurn(name):
                 self._turns.end(name)
                 return DurableReadResponse([self._expiry.entry(name)])
             case GetDurableUsage():
-                buckets = tuple(name.decode(errors="replace") for name in machine.buckets())
+                buckets = tuple(name.decode(errors="replace") for name in state_machine.buckets())
                 requires = self._settings.require_data_dir
-                usage = DurableUsage(len(machine), machine.size, machine.quota, buckets, requires)
+                usage = DurableUsage(
+                    len(state_machine), state_machine.size, state_machine.quota, buckets, requires
+                )
                 return DurableReadResponse(usage=usage)
 
     async def _read_in_turn(self, turn: BeginUpdateTurn) -> bytes | None:
@@ -509,10 +513,10 @@ class DurableStore:
 
     async def _changes_after(self, poll: PollDurableChanges) -> DurableKeyChanges:
         after, buckets = poll.after, {bucket.encode() for bucket in poll.buckets}
-        if after == self.machine.revision:
+        if after == self.state_machine.revision:
             with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
                 await self._applied.wait()
-        revision = self.machine.revision
+        revision = self.state_machine.revision
         is_same_epoch = unpack_position(after)[0] == unpack_position(revision)[0]
         if not (is_same_epoch and self._recent_after <= after <= revision):
             return DurableKeyChanges(revision, None)
@@ -525,12 +529,12 @@ class DurableStore:
         return DurableKeyChanges(revision, hashes)
 
     def _metrics(self) -> Iterator[MetricFamily]:
-        machine = self.machine
+        state_machine = self.state_machine
         if self._kernel.log.is_local and not self._kernel.settings.client:
             for name, help, value in (
-                ("keys", "Keys in durable buckets.", len(machine)),
-                ("bytes", "Bytes of the durable quota in use.", machine.size),
-                ("quota_bytes", "Combined quota for all durable buckets.", machine.quota),
+                ("keys", "Keys in durable buckets.", len(state_machine)),
+                ("bytes", "Bytes of the durable quota in use.", state_machine.size),
+                ("quota_bytes", "Combined quota for all durable buckets.", state_machine.quota),
             ):
                 yield MetricFamily(
                     f"microos_kv_durable_{name}", "gauge", help, (), [Sample((), value)]

@@ -29,7 +29,7 @@ from microos.kv._bucket import (
 )
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import BeginUpdateTurn, DurableStore
-from microos.kv._durable_machine import (
+from microos.kv._durable_state_machine import (
     DurableConflict,
     DurableCounted,
     DurableIncrement,

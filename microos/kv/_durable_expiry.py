@@ -20,7 +20,7 @@ import trio
 from microos._base.clock import next_second
 from microos._cluster.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError
-from microos.kv._durable_machine import DurableMachine, DurableTick, DurableWritten
+from microos.kv._durable_state_machine import DurableStateMachine, DurableTick, DurableWritten
 from microos.kv._ttl_clock import EpochTerm, RecordWallClock, ResumeTtlClock, TtlClockEstimate
 from microos.raft.diagnostics import LeaderChanged
 from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
@@ -46,11 +46,11 @@ STOP_DELAY_MAX = 1.0
 class DurableExpiry:
     """Drives the expiry of durable keys on a node that stores the Raft log."""
 
-    def __init__(self, kernel: Kernel, machine: DurableMachine) -> None:
+    def __init__(self, kernel: Kernel, state_machine: DurableStateMachine) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._settings = kernel.settings.kv
-        self._machine = machine
+        self._state_machine = state_machine
         self._estimate = TtlClockEstimate()
         self._applied_at = self._clock.now()
         self._synchronized_in: EpochTerm | None = None
@@ -70,7 +70,7 @@ class DurableExpiry:
     def applied(self) -> None:
         """Take note that a command or a snapshot has changed the state machine."""
         self._applied_at = self._clock.now()
-        self._estimate.observe(self._machine.clock, self._applied_at)
+        self._estimate.observe(self._state_machine.clock, self._applied_at)
         self._wake()
 
     def request_clock(self) -> None:
@@ -79,7 +79,7 @@ class DurableExpiry:
 
     def _on_leader_changed(self, event: LeaderChanged) -> None:
         # After a restart, a follower may find the clock running without applying any command.
-        if self._kernel.log.leads() or self._machine.clock.offsets:
+        if self._kernel.log.leads() or self._state_machine.clock.offsets:
             self._wake()
 
     def _wake(self) -> None:
@@ -97,7 +97,7 @@ class DurableExpiry:
         Raises:
             UnavailableError: If the key may have expired, but no command has said so yet.
         """
-        entry = self._machine.get(name)
+        entry = self._state_machine.get(name)
         if entry is None or not expiry_of(entry):
             return entry
         ttl_ms = self._time_left(entry)
@@ -117,17 +117,17 @@ class DurableExpiry:
                 await self._changed.park()
 
     def _is_any_undecided(self, names: Sequence[bytes]) -> bool:
-        next_expiry = self._machine.next_expiry
+        next_expiry = self._state_machine.next_expiry
         if next_expiry is None or (self._is_synchronized() and self._now() < next_expiry):
             return False
-        entries = filter(None, map(self._machine.get, names))
+        entries = filter(None, map(self._state_machine.get, names))
         return any(expiry_of(entry) and self._time_left(entry) <= 0 for entry in entries)
 
     def _time_left(self, entry: bytes) -> int:
         """Return the milliseconds for which an entry from the state machine is certain to live."""
         if not self._is_synchronized():
             return 0
-        return self._machine.clock.time + expiry_of(entry) - self._now()
+        return self._state_machine.clock.time + expiry_of(entry) - self._now()
 
     def _now(self) -> int:
         return self._estimate.at(self._clock.now())
@@ -138,7 +138,7 @@ class DurableExpiry:
         The commands that a node replays after a restart can be of any age. Its own reading can't
         be, so each node relies on its estimate only after it has committed one.
         """
-        term = self._machine.clock.term
+        term = self._state_machine.clock.term
         epoch, _ = term
         current_epoch, _ = self._current_term()
         # A restore starts a new epoch, and can bring back an earlier state of the same term.
@@ -148,7 +148,7 @@ class DurableExpiry:
         group = self._kernel.log.member_group
         if group is None:
             return 0, -1
-        return group.machines.epoch, group.consensus.raft.term
+        return group.state_machines.epoch, group.consensus.raft.term
 
     # Commands.
 
@@ -169,7 +169,9 @@ class DurableExpiry:
             await self._clock.sleep_until(self._clock.now() + TICK_INTERVAL_MIN)
         elif now >= self._next_tick():
             tick = DurableTick(self._settings.durable_quota)
-            await self._kernel.log.execute(DurableMachine, tick, timeout=self._settings.timeout)
+            await self._kernel.log.execute(
+                DurableStateMachine, tick, timeout=self._settings.timeout
+            )
             await self._clock.sleep_until(self._clock.now() + TICK_INTERVAL_MIN)
         else:
             self._paused_until = self._next_step()
@@ -178,21 +180,24 @@ class DurableExpiry:
 
     def _next_step(self) -> float:
         # Nothing announces a step of the wall clock, so it has to be polled.
-        next_poll = next_second(self._clock.now()) if self._machine.clock.offsets else inf
+        next_poll = next_second(self._clock.now()) if self._state_machine.clock.offsets else inf
         return min(next_poll, self._next_tick())
 
     def _is_running(self) -> bool:
-        return self._machine.clock.term == self._current_term()
+        return self._state_machine.clock.term == self._current_term()
 
     def _needs_resuming(self) -> bool:
         if self._is_running() or not self._kernel.log.leads():
             return False
-        return self._machine.next_expiry is not None or self._requested_in == self._current_term()
+        return (
+            self._state_machine.next_expiry is not None
+            or self._requested_in == self._current_term()
+        )
 
     def _needs_reading(self) -> bool:
         if not self._is_running():
             return False
-        recorded = self._machine.clock.offsets.get(self._kernel.node_id)
+        recorded = self._state_machine.clock.offsets.get(self._kernel.node_id)
         if recorded is None or not self._is_synchronized():
             return True
         return abs(self._clock.wall() * 1000.0 - self._now() - recorded) >= WALL_STEP_MIN
@@ -200,9 +205,9 @@ class DurableExpiry:
     def _next_tick(self) -> float:
         if not self._kernel.log.leads():
             return inf
-        if self._machine.quota != self._settings.durable_quota:
+        if self._state_machine.quota != self._settings.durable_quota:
             return -inf
-        next_expiry = self._machine.next_expiry
+        next_expiry = self._state_machine.next_expiry
         if next_expiry is None:
             return inf
         wait = (next_expiry - self._estimate.at(self._applied_at)) / 1000.0
@@ -228,7 +233,7 @@ class DurableExpiry:
         term = self._current_term()
         submitted_at = self._clock.now()
         log = self._kernel.log
-        result = await log.execute(DurableMachine, command, timeout=self._settings.timeout)
+        result = await log.execute(DurableStateMachine, command, timeout=self._settings.timeout)
         if isinstance(result, DurableWritten):
             self._estimate.limit(submitted_at)
             self._synchronized_in = term

@@ -87,7 +87,7 @@ class StoreGateway:
         self._access = kernel.access
         self._driver = driver
         self._durable = durable.declared
-        self._require_embedded = durable.machine.require_embedded
+        self._require_embedded = durable.state_machine.require_embedded
         self._load: dict[NodeId, int] = {}
         """The weight of each machine's running operations, in the units of `KV_OPERATIONS_MAX`."""
         self._handlers: dict[type, Callable[[Any, IncomingCall], Any]] = {
@@ -104,7 +104,7 @@ class StoreGateway:
         for endpoint in dict.fromkeys(ENDPOINTS[kind] for kind in self._handlers):
             # A draining owner keeps its slots until it has handed them over.
             kernel.gateway.serve(endpoint, self._serve, while_draining=True)
-        kernel.machines.on_history_replaced(self._reset)
+        kernel.state_machines.on_history_replaced(self._reset)
 
     def _reset(self) -> None:
         self._load = {}  # The old core's operations never finish.

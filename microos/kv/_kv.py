@@ -10,7 +10,7 @@ import msgspec
 
 from microos._base.arguments import require_bool, require_seconds
 from microos._cluster.kernel import Kernel
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._execution.handle import Handle, any_thread, reusable
 from microos.errors import RejectedError
 from microos.gossip.members import MemberState
@@ -19,7 +19,7 @@ from microos.kv._buckets import Buckets
 from microos.kv._cache import ResultCache
 from microos.kv._durable import DurableUsage
 from microos.kv._handover import INTERNAL_PREFIX
-from microos.kv._losses import DataLoss, DataLossMachine
+from microos.kv._losses import DataLoss, DataLossStateMachine
 from microos.ring.epochs import DecommissionOwners
 
 T = TypeVar("T")
@@ -85,7 +85,7 @@ class Kv(Handle):
         True
     """
 
-    def __init__(self, kernel: Kernel, buckets: Buckets, losses: DataLossMachine) -> None:
+    def __init__(self, kernel: Kernel, buckets: Buckets, losses: DataLossStateMachine) -> None:
         self._kernel = kernel
         self._buckets = buckets
         self._driver = buckets.driver
@@ -332,7 +332,7 @@ class Kv(Handle):
             )
         return (
             await self._kernel.log.execute(
-                OwnershipMachine, DecommissionOwners(owners), timeout=wait
+                OwnershipStateMachine, DecommissionOwners(owners), timeout=wait
             )
         ).count
 

@@ -23,11 +23,11 @@ from microos._security.access import Authorizer
 from microos.errors import MicroosError
 from microos.kv._driver import StoreDriver
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 from microos.ring.diagnostics import ReplicasLost
 from microos.ring.ring import SLOTS, ReplicaOwner
 
-MACHINE_NUMBER = 10
+NUMBER = 10
 
 HOLDERS_MAX = 4 * limits.RING_MEMBERS_MAX
 
@@ -79,10 +79,10 @@ class _DataLossSnapshot(msgspec.Struct, frozen=True, array_like=True):
 Command = DataLoss | UpdateDataHolders
 
 
-class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
+class DataLossStateMachine(TypedStateMachine[Command, None, _DataLossSnapshot]):
     """Tracks which owners hold application data, and the most recent loss of such data."""
 
-    number = MACHINE_NUMBER
+    number = NUMBER
     name = "losses of in-memory data"
 
     def __init__(self) -> None:
@@ -116,20 +116,20 @@ class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
 
 
 class DataLossReporter:
-    """Keeps the `DataLossMachine` up to date with this node's observations."""
+    """Keeps the `DataLossStateMachine` up to date with this node's observations."""
 
     def __init__(self, kernel: Kernel, driver: StoreDriver) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._driver = driver
-        self.machine = DataLossMachine()
+        self.state_machine = DataLossStateMachine()
         self._previous = self._ring = kernel.ring.current()[0]
         self._unrecorded: list[DataLoss] = []
         """Losses that haven't been committed yet. Every member tracks them, because any member may
         become the leader.
         """
         self._held_at = self._clock.now()
-        kernel.machines.register(self.machine)
+        kernel.state_machines.register(self.state_machine)
         kernel.ring.add_data_check(self._has_application_data)
         if not kernel.settings.client:
             kernel.ring.on_change(self._ring_changed)
@@ -144,10 +144,10 @@ class DataLossReporter:
         # Consider every replica owner that has stored application data, because it may have just
         # handed its keys over to a node that then failed.
         owners = self._kernel.ring.current()[0].holdings
-        return any(owner in owners or owner in departed for owner in self.machine.holders)
+        return any(owner in owners or owner in departed for owner in self.state_machine.holders)
 
     def _replicas_lost(self, lost: ReplicasLost) -> None:
-        decommissioned, holders = {*lost.owners}, {*self.machine.holders}
+        decommissioned, holders = {*lost.owners}, {*self.state_machine.holders}
         replica_sets = map(self._previous.current, lost.slots)
         slots = sum(
             decommissioned.issuperset(replica_set) and not holders.isdisjoint(replica_set)
@@ -173,7 +173,11 @@ class DataLossReporter:
 
     async def _report(self, *, empty_after: float) -> None:
         await self._record_losses()
-        me, holders, owners = self._kernel.ring.owner, self.machine.holders, self._ring.holdings
+        me, holders, owners = (
+            self._kernel.ring.owner,
+            self.state_machine.holders,
+            self._ring.holdings,
+        )
         if me not in owners or not self._kernel.log.has_leader:
             return
         departed = tuple(owner for owner in holders if owner not in owners)
@@ -185,7 +189,7 @@ class DataLossReporter:
             await self._submit(UpdateDataHolders((), (me, *departed)))
 
     async def _record_losses(self) -> None:
-        last = self.machine.last
+        last = self.state_machine.last
         self._unrecorded = [u for u in self._unrecorded if not last or u.revision > last.revision]
         if self._kernel.log.leads():
             for loss in list(self._unrecorded):
@@ -193,4 +197,4 @@ class DataLossReporter:
 
     async def _submit(self, command: Command) -> None:
         with suppress(MicroosError):  # The next periodic report retries if necessary.
-            await self._kernel.log.execute(DataLossMachine, command, timeout=COMMIT_TIMEOUT)
+            await self._kernel.log.execute(DataLossStateMachine, command, timeout=COMMIT_TIMEOUT)

@@ -22,7 +22,7 @@ from microos.kv._bucket import (
 )
 from microos.kv._coordinator import StoreCoordinator
 from microos.kv._driver import StoreDriver
-from microos.kv._durable_machine import DurableNames
+from microos.kv._durable_state_machine import DurableNames
 from microos.kv._near_cache import NearCache
 from microos.kv._update import RingUpdateTarget
 from microos.ring.core import StoreCore

@@ -21,7 +21,7 @@ import trio
 
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import SAVED_KEYS
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._storage.files import TEMPORARY_SUFFIX, read_file, wrap_os_errors
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, StorageError
@@ -185,7 +185,7 @@ class SavedKeys:
             member = next(view.as_member() for view in views if view.node_id == kernel.node_id)
             command = RestoreRing(member, ring.revision)
             with suppress(MicroosError):  # The ring shows whether the command has been applied.
-                await kernel.log.execute(OwnershipMachine, command, timeout=COMMIT_TIMEOUT)
+                await kernel.log.execute(OwnershipStateMachine, command, timeout=COMMIT_TIMEOUT)
             if kernel.ring.is_restoring:
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 

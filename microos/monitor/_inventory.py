@@ -28,7 +28,7 @@ from microos.discovery._record import is_internal
 from microos.errors import RejectedError
 from microos.gossip.members import MemberState
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 
 NUMBER = 12
 
@@ -119,7 +119,7 @@ class _InventoryState(msgspec.Struct, frozen=True, array_like=True):
 Command = UpdateInventory | ForgetOutage
 
 
-class InventoryMachine(TypedMachine[Command, None, _InventoryState]):
+class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
     """The expected services and voters. Other threads read them, so they are copied on write."""
 
     number = NUMBER
@@ -217,11 +217,11 @@ class Inventory:
         self._catalog = catalog
         self._opened_at = self._clock.now()
         self._known: Mapping[str, ExpectedService] = {}
-        self.machine = InventoryMachine()
+        self.state_machine = InventoryStateMachine()
         self.losses: dict[str, ObservedLoss] = {}
         """The outages that the log doesn't have yet, by service name."""
         self._callbacks: list[Callable[[], None]] = []
-        kernel.machines.register(self.machine, self._inventory_changed)
+        kernel.state_machines.register(self.state_machine, self._inventory_changed)
         catalog.on_change(self._instances_changed)
 
     def on_change(self, callback: Callable[[], None]) -> None:
@@ -248,7 +248,7 @@ class Inventory:
         self._notify()
 
     def _inventory_changed(self, event: object) -> None:
-        before, self._known = self._known, self.machine.services
+        before, self._known = self._known, self.state_machine.services
         for name in before.keys() - self._known.keys():
             self.losses.pop(name, None)
         for name, entry in self._known.items():
@@ -268,7 +268,7 @@ class Inventory:
 
     def service_outages(self) -> Iterator[Outage]:
         """Yield the expected services that have no instances, sorted by name. Thread-safe."""
-        expected, losses, now = self.machine.services, dict(self.losses), self._clock.now()
+        expected, losses, now = self.state_machine.services, dict(self.losses), self._clock.now()
         is_stale = self._kernel.log.is_stale
         for name in sorted({*expected, *losses}):
             entry, loss = expected.get(name), losses.get(name)
@@ -294,7 +294,7 @@ class Inventory:
         names = {m.name for m in live if not m.is_client}
         addresses = {str(m.address) for m in live if m.node_id in voters}
         machines = kernel.registered.members if kernel.registered is not None else {}
-        for voter in self.machine.voters.values():
+        for voter in self.state_machine.voters.values():
             node_id, view = voter.node_id, views.get(voter.node_id)
             state = "unknown" if view is None else view.state
             if any(member.node_id == node_id for member in live):
@@ -348,7 +348,9 @@ class Inventory:
         await kernel.log.barrier(timeout=timeout / 2)
         members = [m for m in kernel.members.all() if node in (m.name, m.node_id)]
         dead = [m.node_id for m in members if m.state is MemberState.DEAD]
-        voters = [v.node_id for v in self.machine.voters.values() if node in (v.name, v.node_id)]
+        voters = [
+            v.node_id for v in self.state_machine.voters.values() if node in (v.name, v.node_id)
+        ]
         node_ids, ring = {*dead, *voters}, kernel.ring.current()[0]
         owners = (each.node_id for each in ring.holdings if each not in ring.decommissioned)
         problem = ""
@@ -373,4 +375,4 @@ class Inventory:
                 kernel.members.forget(node_id)
 
     async def _forget(self, command: ForgetOutage, timeout: float) -> None:
-        await self._kernel.log.execute(InventoryMachine, command, timeout=timeout)
+        await self._kernel.log.execute(InventoryStateMachine, command, timeout=timeout)

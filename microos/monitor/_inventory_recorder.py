@@ -24,7 +24,7 @@ from microos.monitor._inventory import (
     ExpectedService,
     ExpectedVoter,
     Inventory,
-    InventoryMachine,
+    InventoryStateMachine,
     Outage,
     UpdateInventory,
     admit_service,
@@ -92,7 +92,7 @@ class InventoryRecorder:
                     suppress(MicroosError),
                     self._kernel.telemetry.recorder.span(INTERNAL, "inventory"),
                 ):
-                    await log.execute(InventoryMachine, update, timeout=COMMIT_TIMEOUT)
+                    await log.execute(InventoryStateMachine, update, timeout=COMMIT_TIMEOUT)
                 self._notify()  # Retry if the command failed.
 
     def _difference(self) -> UpdateInventory:
@@ -101,7 +101,8 @@ class InventoryRecorder:
         down = [
             (name, inventory.to_wall(loss.at), loss.last_node)
             for name, loss in inventory.losses.items()
-            if name in inventory.machine.services and self._has_lasted(self._clock.now() - loss.at)
+            if name in inventory.state_machine.services
+            and self._has_lasted(self._clock.now() - loss.at)
         ]
         voters, voters_down, retired = [*self._unrecorded_voters()], [], []
         force_removed, self._force_removed = self._force_removed, set()
@@ -128,7 +129,7 @@ class InventoryRecorder:
 
     def _unrecorded_services(self) -> tuple[ExpectedService, ...]:
         inventory, wall = self._inventory, self._clock.wall()
-        expected = dict(inventory.machine.services)
+        expected = dict(inventory.state_machine.services)
         candidates = [
             ExpectedService(name, loss.machine, inventory.to_wall(loss.at))
             for name, loss in inventory.losses.items()
@@ -156,7 +157,10 @@ class InventoryRecorder:
         return tuple(each for each in candidates if expected.get(each.name) is each)
 
     def _unrecorded_voters(self) -> tuple[ExpectedVoter, ...]:
-        voters, expected = self._kernel.log.configuration.voters, self._inventory.machine.voters
+        voters, expected = (
+            self._kernel.log.configuration.voters,
+            self._inventory.state_machine.voters,
+        )
         running = (
             ExpectedVoter(m.node_id, m.name, str(m.address), advert_of(m).durable)
             for m in self._kernel.members.all()

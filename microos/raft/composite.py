@@ -1,14 +1,14 @@
 """A node's replicated state: its named state machines and the client sessions.
 
-    entry ─▶ deduplication (sessions.py) ─▶ target machine ─▶ result, cached until acknowledged
-          ─▶ sessions that ended ─▶ every machine, in numerical order, at the same index
+    entry ─▶ deduplication (sessions.py) ─▶ its state machine ─▶ result, cached until acknowledged
+          ─▶ sessions that ended ─▶ every state machine, in numerical order, at the same index
 
 The state is a pure function of the log: the same entries produce the same state, results and events
 on every member, regardless of how the entries are batched. That is why an invalid command returns
 `CommandRejected` instead of raising, and why results never include error messages from libraries.
 
-A snapshot is a list of chunks, each a MessagePack array (machine, version, payload) of at most
-`limits.SNAPSHOT_CHUNK` bytes. A state machine's serialized state is the concatenation of its
+A snapshot is a list of chunks, each a MessagePack array (state machine, version, payload) of at
+most `limits.SNAPSHOT_CHUNK` bytes. A state machine's serialized state is the concatenation of its
 payloads. The chunks of the system state machine come first and include the snapshot's Raft log
 position.
 """
@@ -34,7 +34,6 @@ from microos.raft.entry import (
     decode_configuration,
 )
 from microos.raft.lineage import TENURES_MAX, Tenure
-from microos.raft.machine import AdmissionChange, DeferrableEvent, StateMachine, rejected
 from microos.raft.sessions import (
     CheckpointSession,
     CloseSessions,
@@ -50,6 +49,7 @@ from microos.raft.sessions import (
     SystemResult,
     decode_system_command,
 )
+from microos.raft.state_machine import AdmissionChange, DeferrableEvent, StateMachine, rejected
 
 SYSTEM = 0
 """ID of the system state machine, which stores sessions, the applied index and configuration."""
@@ -80,14 +80,14 @@ class ApplyResult(msgspec.Struct, frozen=True):
         return bool(self.events)
 
 
-class MachineRestored(msgspec.Struct, frozen=True):
+class StateMachineRestored(msgspec.Struct, frozen=True):
     """A state machine was restored from a snapshot, so its listeners must reload its state."""
 
     index: Index
 
 
 class _SnapshotChunk(msgspec.Struct, frozen=True, array_like=True):
-    machine: int
+    state_machine: int
     version: int
     payload: bytes
 
@@ -107,22 +107,24 @@ _decode_chunk: Decoder[_SnapshotChunk] = Decoder(_SnapshotChunk)
 _decode_system: Decoder[_SystemState] = Decoder(_SystemState)
 
 
-class CompositeMachine:
+class CompositeStateMachine:
     """Applies log entries to all of a member's state machines."""
 
-    def __init__(self, epoch: int, machines: Sequence[StateMachine]) -> None:
+    def __init__(self, epoch: int, state_machines: Sequence[StateMachine]) -> None:
         """Create the initial state, before any entries have been applied.
 
         Args:
             epoch: The cluster epoch, starting at 1. It is part of every ID derived from a Raft log
                 position.
-            machines: The state machines, which must be the same on all members and have distinct
-                positive numbers.
+            state_machines: The state machines, which must be the same on all members and have
+                distinct positive numbers.
         """
-        ordered = sorted(machines, key=lambda machine: machine.number)
-        self._machines: dict[int, StateMachine] = {machine.number: machine for machine in ordered}
-        assert len(self._machines) == len(machines)
-        assert SYSTEM not in self._machines
+        ordered = sorted(state_machines, key=lambda state_machine: state_machine.number)
+        self._state_machines: dict[int, StateMachine] = {
+            state_machine.number: state_machine for state_machine in ordered
+        }
+        assert len(self._state_machines) == len(state_machines)
+        assert SYSTEM not in self._state_machines
         self.epoch = epoch
         self._sessions = SessionTable()
         self.applied = Index(0)
@@ -197,7 +199,7 @@ class CompositeMachine:
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
         """Apply a command that needs no session: `OpenSession` or a leader-only command."""
-        body = _system_command(command.body) if command.machine == SYSTEM else None
+        body = _system_command(command.body) if command.state_machine == SYSTEM else None
         if not isinstance(
             body, OpenSession | ExpireSessions | CheckpointSession | RaiseClusterVersion
         ):
@@ -209,7 +211,7 @@ class CompositeMachine:
     def _perform(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
-        if command.machine == SYSTEM:
+        if command.state_machine == SYSTEM:
             body = _system_command(command.body)
             if body is None:
                 return rejected(
@@ -218,19 +220,19 @@ class CompositeMachine:
                     "expected a command for the system state machine",
                 )
             return self._system(body, stamp, events)
-        machine = self._machines.get(command.machine)
-        if machine is None:
+        state_machine = self._state_machines.get(command.state_machine)
+        if state_machine is None:
             return rejected(
                 "RejectedError",
                 "unknown_machine",
-                f"state machine {command.machine} is not supported by nodes running an older "
+                f"state machine {command.state_machine} is not supported by nodes running an older "
                 "release of microos; upgrade all nodes",
             )
-        outcome = machine.apply(SessionId(command.session), command.body, stamp)
-        self.changed_at[command.machine] = stamp.index
-        events.extend((command.machine, event) for event in outcome.events)
-        if outcome.machines is not None:
-            self._release_revoked(outcome.machines, stamp, events)
+        outcome = state_machine.apply(SessionId(command.session), command.body, stamp)
+        self.changed_at[command.state_machine] = stamp.index
+        events.extend((command.state_machine, event) for event in outcome.events)
+        if outcome.admission_change is not None:
+            self._release_revoked(outcome.admission_change, stamp, events)
         return outcome.result
 
     def _release_revoked(
@@ -241,8 +243,8 @@ class CompositeMachine:
         ended = tuple(id for id, info in infos if registered_id(info.node_id) in change.revoked)
         if ended:
             self._system(ExpireSessions(ended), stamp, events)
-        for number, machine in self._machines.items():
-            for event in machine.on_admission_changed(change):
+        for number, state_machine in self._state_machines.items():
+            for event in state_machine.on_admission_changed(change):
                 self.changed_at[number] = stamp.index
                 events.append((number, event))
 
@@ -263,8 +265,8 @@ class CompositeMachine:
         events.extend((SYSTEM, event) for event in system_events)
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
         if ended:
-            for number, machine in self._machines.items():
-                for event in machine.on_sessions_ended(ended, stamp):
+            for number, state_machine in self._state_machines.items():
+                for event in state_machine.on_sessions_ended(ended, stamp):
                     self.changed_at[number] = stamp.index
                     events.append((number, event))
         return encode(result)
@@ -294,7 +296,7 @@ class CompositeMachine:
         Args:
             without: Numbers of the state machines to omit.
             hides_results: Omit the contents of the sessions' cached results, which could reveal the
-                state of those machines. Only a member ever returns a cached result.
+                state of those state machines. Only a member ever returns a cached result.
         """
         chunks = list(self.snapshot_lazily(without, hides_results=hides_results))
         assert all(len(chunk) <= limits.SNAPSHOT_CHUNK for chunk in chunks)
@@ -314,20 +316,20 @@ class CompositeMachine:
                 self.tenures,
             )
         )
-        machines = [
-            _encode_chunks(number, machine.version, machine.snapshot())
-            for number, machine in self._machines.items()
+        chunks = [
+            _encode_chunks(number, state_machine.version, state_machine.snapshot())
+            for number, state_machine in self._state_machines.items()
             if number not in without
         ]
-        return chain(_encode_chunks(SYSTEM, SYSTEM_VERSION, system), *machines)
+        return chain(_encode_chunks(SYSTEM, SYSTEM_VERSION, system), *chunks)
 
     def snapshot_only(self, numbers: Iterable[int]) -> list[bytes]:
         """Serialize only the given state machines into chunks."""
-        machines = [(number, self._machines[number]) for number in numbers]
+        state_machines = [(number, self._state_machines[number]) for number in numbers]
         return [
             chunk
-            for number, machine in machines
-            for chunk in _encode_chunks(number, machine.version, machine.snapshot())
+            for number, state_machine in state_machines
+            for chunk in _encode_chunks(number, state_machine.version, state_machine.snapshot())
         ]
 
     def replace(self, chunks: Sequence[bytes]) -> None:
@@ -336,7 +338,7 @@ class CompositeMachine:
         Raises:
             RemoteProtocolError: If the chunks are invalid, in which case nothing is changed.
         """
-        numbers = {_decode_chunk(chunk).machine for chunk in chunks}
+        numbers = {_decode_chunk(chunk).state_machine for chunk in chunks}
         if SYSTEM in numbers:
             raise RemoteProtocolError("expected a partial snapshot, got a full one")
         before = self.snapshot()
@@ -353,7 +355,7 @@ class CompositeMachine:
             RemoteProtocolError: If the chunks are invalid or belong to an unknown state machine.
                 The state is unusable afterward.
         """
-        self._load({**dict.fromkeys(self._machines, b""), **self._reassemble(chunks)})
+        self._load({**dict.fromkeys(self._state_machines, b""), **self._reassemble(chunks)})
 
     def view_chunks(self, node_id: NodeId, views: Mapping[int, bytes]) -> list[bytes]:
         """Return the chunks that carry `views` and its own sessions to an untrusted client."""
@@ -371,7 +373,7 @@ class CompositeMachine:
         )
         chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system)))
         for number, view in views.items():
-            version = self._machines[number].version
+            version = self._state_machines[number].version
             empty = [encode(_SnapshotChunk(number, version, b""))]
             chunks += list(_encode_chunks(number, version, view)) or empty
         return chunks
@@ -382,7 +384,7 @@ class CompositeMachine:
         """Load the result of `view_chunks`, and return the events for the changed state machines.
 
         Args:
-            expand: Returns a machine's view, given its number and the data that was sent for it.
+            expand: Returns a state machine's view, given its number and the data sent for it.
 
         Raises:
             RemoteProtocolError: As for `restore`.
@@ -392,14 +394,14 @@ class CompositeMachine:
             for number, data in self._reassemble(chunks).items()
         }
         self._load(joined)
-        return tuple((number, MachineRestored(self.applied)) for number in sorted(joined))
+        return tuple((number, StateMachineRestored(self.applied)) for number in sorted(joined))
 
     def _load(self, joined: Mapping[int, bytes]) -> None:
         system = _decode_system(joined.get(SYSTEM, b""))
         self._sessions.restore(system.sessions)
-        for number, machine in self._machines.items():
+        for number, state_machine in self._state_machines.items():
             if number in joined:
-                machine.restore(joined[number])
+                state_machine.restore(joined[number])
                 self.changed_at[number] = system.index
         self.applied = system.index
         self.time = system.time
@@ -422,22 +424,22 @@ class CompositeMachine:
             )
         # A failed `restore` corrupts the state, so do a dry run on fresh instances.
         SessionTable().restore(system.sessions)
-        for number, machine in self._machines.items():
-            type(machine)().restore(joined.get(number, b""))
+        for number, state_machine in self._state_machines.items():
+            type(state_machine)().restore(joined.get(number, b""))
 
     def _reassemble(self, chunks: Iterable[bytes]) -> dict[int, bytes]:
         """Join the chunks of each state machine. Raises the same errors as `restore`."""
         parts: dict[int, list[_SnapshotChunk]] = {}
         for data in chunks:
             chunk = _decode_chunk(data)
-            parts.setdefault(chunk.machine, []).append(chunk)
+            parts.setdefault(chunk.state_machine, []).append(chunk)
         for number, found in parts.items():
-            if number != SYSTEM and number not in self._machines:
+            if number != SYSTEM and number not in self._state_machines:
                 raise RemoteProtocolError(
-                    f"expected a snapshot of state machines {list(self._machines)}, got {number}; "
-                    "register the same state machines on every node"
+                    f"expected a snapshot of state machines {list(self._state_machines)}, "
+                    f"got {number}; register the same state machines on every node"
                 )
-            expected = SYSTEM_VERSION if number == SYSTEM else self._machines[number].version
+            expected = SYSTEM_VERSION if number == SYSTEM else self._state_machines[number].version
             versions = {chunk.version for chunk in found}
             if versions != {expected}:
                 raise RemoteProtocolError(
@@ -449,7 +451,8 @@ class CompositeMachine:
     def restored(self) -> tuple[tuple[int, object], ...]:
         """Return the events to deliver to each state machine's listeners after `restore`."""
         return tuple(
-            (number, MachineRestored(self.applied)) for number in (SYSTEM, *self._machines)
+            (number, StateMachineRestored(self.applied))
+            for number in (SYSTEM, *self._state_machines)
         )
 
     def digest(self) -> int:
@@ -458,15 +461,15 @@ class CompositeMachine:
 
     def check(self) -> None:
         """Assert all invariants, including those of each state machine. Cost: O(state)."""
-        assert list(self._machines) == sorted(self._machines)
+        assert list(self._state_machines) == sorted(self._state_machines)
         self._sessions.check()
-        for machine in self._machines.values():
-            machine.check()
+        for state_machine in self._state_machines.values():
+            state_machine.check()
 
 
-def _encode_chunks(machine: int, version: int, state: bytes) -> Iterator[bytes]:
+def _encode_chunks(state_machine: int, version: int, state: bytes) -> Iterator[bytes]:
     for start in range(0, len(state), _PAYLOAD_MAX):
-        yield encode(_SnapshotChunk(machine, version, state[start : start + _PAYLOAD_MAX]))
+        yield encode(_SnapshotChunk(state_machine, version, state[start : start + _PAYLOAD_MAX]))
 
 
 def _system_command(body: bytes) -> SystemCommand | None:

@@ -1,8 +1,8 @@
 """A Raft member as a sans-I/O state machine: messages and time go in, effects come out.
 
-    receive ─┐                   ┌▶ persist ───▶ storage ───BatchPersisted─┐
-    wake ────┼─▶ Raft ─▶ take() ─┼▶ messages ──▶ peers                     ├─▶ receive
-    propose ─┘                   └▶ committed ─▶ machines ──EntriesApplied─┘
+    receive ─┐                   ┌▶ persist ───▶ storage ───BatchPersisted───────┐
+    wake ────┼─▶ Raft ─▶ take() ─┼▶ messages ──▶ peers                           ├─▶ receive
+    propose ─┘                   └▶ committed ─▶ state machines ──EntriesApplied─┘
 
 The core never blocks. It emits storage writes without waiting for earlier writes to complete, so
 several batches can be in flight. A message that makes a *promise* (a vote, an acknowledgement or a

@@ -38,7 +38,7 @@ class RaftEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class LogCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A state machine command and its position in a client session (dissertation §6.3)."""
 
-    machine: int
+    state_machine: int
     """Number of the target state machine.
 
     The built-in state machines are numbered as follows: 0 system, 1 sync, 2 config, 3 events, 4

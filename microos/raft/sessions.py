@@ -31,7 +31,7 @@ from microos._base.codec import Decoder
 from microos._base.types import BootId, NodeId, SessionId, pack_position
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import CommandStamp, LogCommand, decode_command
-from microos.raft.machine import CommandRejected, rejected
+from microos.raft.state_machine import CommandRejected, rejected
 
 CLUSTER_VERSION = 1
 """The highest cluster version that this release supports.
@@ -103,7 +103,7 @@ def is_reserved(data: bytes) -> bool:
     """
     try:
         command = decode_command(data)
-        if command.machine:
+        if command.state_machine:
             return False
         return isinstance(
             decode_system_command(command.body),

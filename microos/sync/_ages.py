@@ -7,21 +7,21 @@ from microos._telemetry.metric_registry import MetricFamily
 from microos.errors import (
     NoQuorumError,
 )
-from microos.raft.composite import MachineRestored
-from microos.sync._machine import LockMachine
+from microos.raft.composite import StateMachineRestored
 from microos.sync._messages import (
     LockGranted,
     LockUsage,
 )
 from microos.sync._metrics import lock_metrics
+from microos.sync._state_machine import LockStateMachine
 
 
 class LeaseAges:
     """Reads the ages of the leases in the lock table, in log time where possible."""
 
-    def __init__(self, kernel: Kernel, machine: LockMachine) -> None:
+    def __init__(self, kernel: Kernel, state_machine: LockStateMachine) -> None:
         self._kernel = kernel
-        self._machine = machine
+        self._state_machine = state_machine
         self._log_time_offset: float | None = None
         """Raft log time minus this node's clock in seconds, once it has witnessed a grant."""
         kernel.telemetry.add_cluster_metrics("locks", self._collect_metrics)
@@ -31,8 +31,8 @@ class LeaseAges:
         if isinstance(event, LockGranted) and self._kernel.log.caught_up.is_set():
             # With wall clocks, a skewed owner would make a busy lock look stuck.
             now = self._kernel.runtime.clock.now()
-            self._log_time_offset = self._machine.granted_at / 1e6 - now
-        elif isinstance(event, MachineRestored):
+            self._log_time_offset = self._state_machine.granted_at / 1e6 - now
+        elif isinstance(event, StateMachineRestored):
             self._log_time_offset = None  # Log time starts anew in another cluster.
 
     def usage(self) -> list[LockUsage]:
@@ -41,9 +41,9 @@ class LeaseAges:
         log_time, group = None, self._kernel.log.group
         if offset is not None and group is not None:
             # The last grant may have been applied late, for example after a partition.
-            self._log_time_offset = max(offset, group.machines.time / 1e6 - clock.now())
+            self._log_time_offset = max(offset, group.state_machines.time / 1e6 - clock.now())
             log_time = (clock.now() + self._log_time_offset) * 1e6
-        return self._machine.usage(log_time, clock.wall())
+        return self._state_machine.usage(log_time, clock.wall())
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
         if self._kernel.log.is_stale:

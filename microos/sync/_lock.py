@@ -58,10 +58,9 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.raft.composite import MachineRestored
+from microos.raft.composite import StateMachineRestored
 from microos.settings import SyncSettings
 from microos.sync._ages import LeaseAges
-from microos.sync._machine import LockMachine, require_force_release
 from microos.sync._messages import (
     LEADERS,
     AcquireLock,
@@ -78,6 +77,7 @@ from microos.sync._messages import (
     ReleaseLock,
     lock_resource,
 )
+from microos.sync._state_machine import LockStateMachine, require_force_release
 
 RELEASE_TIMEOUT = 5.0
 """Seconds that `Lock.__aexit__` waits for the release to be committed.
@@ -183,16 +183,16 @@ class Sync(Handle):
         kernel: Kernel,
         settings: SyncSettings,
         node: str,
-        machine: LockMachine,
+        state_machine: LockStateMachine,
         ages: LeaseAges,
     ) -> None:
         """Follow the lock state machine. `node` is the name of this node."""
         self._kernel = kernel
         self._node = node
-        self._machine = machine
+        self._table = state_machine
         self._ages = ages
-        kernel.machines.register(self._machine, self._on_event)
-        kernel.machines.add_audit_trail(lambda: self._machine.audit)
+        kernel.state_machines.register(self._table, self._on_event)
+        kernel.state_machines.add_audit_trail(lambda: self._table.audit)
         self._settings = settings
         self._durations = SpanDurations(
             kernel.telemetry.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
@@ -201,7 +201,7 @@ class Sync(Handle):
         self._locks: dict[tuple[SessionId, int], Lock] = {}
         self._watches = WatchRegistry()
         """The open `watch_leader` iterators, by election name."""
-        self._leaders = self._machine.leaders() if kernel.local.is_untrusted else {}
+        self._leaders = self._table.leaders() if kernel.local.is_untrusted else {}
         """On an untrusted client, the leaders in the previous view."""
         kernel.access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
@@ -294,14 +294,14 @@ class Sync(Handle):
             namespace: The namespace that was passed to `lock`. Defaults to `"default"`.
         """
         self._kernel.access.require("lock.read", lock_resource(namespace, name))
-        return self._machine.owner(namespace, name)
+        return self._table.owner(namespace, name)
 
     def owners(self) -> tuple[LockOwner, ...]:
         """Return the owners of all readable locks and elections, sorted by namespace and name."""
         may_see = self._kernel.access.may_see
         return tuple(
             owner
-            for owner in self._machine.owners()
+            for owner in self._table.owners()
             if may_see("lock.read", lock_resource(owner.namespace, owner.name))
         )
 
@@ -317,7 +317,7 @@ class Sync(Handle):
             limit: The maximum number of waiters to return. Defaults to 100.
         """
         self._kernel.access.require("lock.read", lock_resource(namespace, name))
-        return self._machine.waiters(namespace, name, limit)
+        return self._table.waiters(namespace, name, limit)
 
     async def force_release(
         self,
@@ -375,7 +375,7 @@ class Sync(Handle):
         time = int(kernel.runtime.clock.wall() * 1000)
         context = AuditContext(time, kernel.access.actor(), self._node)
         command = ForceRelease(namespace, name, FencingToken(token), context, reason)
-        await kernel.log.execute(LockMachine, command, timeout=timeout)
+        await kernel.log.execute(LockStateMachine, command, timeout=timeout)
 
     @any_thread
     def leader(self, name: str, *, ttl: float | None = None, wait: float = math.inf) -> Lock:
@@ -442,9 +442,9 @@ class Sync(Handle):
                 lock._on_granted(event.token)
             case LockLost() if lock := self._locks.get((event.session, event.owner)):
                 lock._on_revoked()
-            case MachineRestored():
+            case StateMachineRestored():
                 for lock in list(self._locks.values()):
-                    lock._refresh(self._machine)
+                    lock._refresh(self._table)
                 for name in self._restored_elections():
                     self._watches.notify(name)
 
@@ -453,7 +453,7 @@ class Sync(Handle):
         if not self._kernel.local.is_untrusted:
             return list(self._watches)
         # An untrusted client restores a view whenever any lock in it changes.
-        before, self._leaders = self._leaders, self._machine.leaders()
+        before, self._leaders = self._leaders, self._table.leaders()
         return [name for name in self._watches if before.get(name) != self._leaders.get(name)]
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
@@ -583,13 +583,13 @@ class Lock(Handle):
             self._scope.cancel()
         self._changed.set()
 
-    def _refresh(self, machine: LockMachine) -> None:
+    def _refresh(self, state_machine: LockStateMachine) -> None:
         """Reload this owner's state after a snapshot restore, which emits no per-lock events."""
         assert self._session is not None
-        token = machine.token_of(self._namespace, self._name, self._session.id, self._owner)
+        token = state_machine.token_of(self._namespace, self._name, self._session.id, self._owner)
         if token is not None:
             self._on_granted(token)
-        elif self._lease is not None or machine.is_revoked(self._session.id, self._owner):
+        elif self._lease is not None or state_machine.is_revoked(self._session.id, self._owner):
             self._on_revoked()
 
     # Acquiring.
@@ -698,7 +698,7 @@ class Lock(Handle):
         self._is_confirmed = False
         try:
             result = await self._kernel.log.execute(
-                LockMachine, command, timeout=deadline - self._clock.now(), session=session
+                LockStateMachine, command, timeout=deadline - self._clock.now(), session=session
             )
         except UncertainError as error:
             # Report a definite failure: if the request was committed, `CancelAcquire` will undo it.
@@ -806,7 +806,7 @@ class Lock(Handle):
     async def _give_back(self, session: NodeSession, command: ReleaseLock | CancelAcquire) -> None:
         log = self._kernel.log
         release = partial(
-            log.execute, LockMachine, command, timeout=RELEASE_TIMEOUT, session=session
+            log.execute, LockStateMachine, command, timeout=RELEASE_TIMEOUT, session=session
         )
         await log.give_back(session, release)
 
@@ -851,7 +851,7 @@ class Lock(Handle):
         while not session.lost:
             with suppress(MicroosError):
                 result = await self._kernel.log.execute(
-                    LockMachine,
+                    LockStateMachine,
                     command,
                     timeout=RELEASE_TIMEOUT,
                     session=session,

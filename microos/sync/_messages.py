@@ -13,7 +13,7 @@ from msgspec import Meta
 from microos._base import limits
 from microos._base.types import FencingToken, SessionId
 from microos._security.access import AuditContext
-from microos.raft.machine import SessionEvent
+from microos.raft.state_machine import SessionEvent
 
 LEADERS = "microos.leader"
 """The lock namespace that is used for leader elections."""

@@ -62,7 +62,7 @@ class AssignmentFeed:
 
     def __init__(self, store: TaskStore) -> None:
         self._store = store
-        self._machine = store.machine
+        self._state_machine = store.state_machine
         self._polls = MemberQuery(
             store.kernel,
             "microos.task.assignments",
@@ -79,7 +79,7 @@ class AssignmentFeed:
         return await self._polls.query(request, inf)
 
     def _authorize(self, request: PollAssignments) -> None:
-        worker = self._machine.workers.state.workers.get(request.session)
+        worker = self._state_machine.workers.state.workers.get(request.session)
         if worker is not None and worker.registration.node_id != current_client():
             self._store.kernel.access.reject("task worker", "it belongs to another node")
 
@@ -98,7 +98,7 @@ class AssignmentFeed:
         return self._collect(request)
 
     def _collect(self, request: PollAssignments) -> WorkerNews:
-        worker = self._machine.workers.state.workers.get(request.session)
+        worker = self._state_machine.workers.state.workers.get(request.session)
         if worker is None:
             return WorkerNews(is_registered=False)
         news = WorkerNews(is_registered=True, position=self._applied())
@@ -109,7 +109,7 @@ class AssignmentFeed:
                     name = attempt.function.name
                     news.cancelled.append(Assignment(id_of(attempt.key), name, fence))
             elif fence > request.accepted and size < RESPONSE_BYTES:
-                task = self._machine.tasks[attempt.key]
+                task = self._state_machine.tasks[attempt.key]
                 size += len(task.payload)
                 assignment = Assignment(
                     id=id_of(attempt.key),

@@ -1,6 +1,7 @@
 """State machine 14: the audit records of what operators do to tasks.
 
-Every node holds the audit log, whereas only members hold the tasks, so this is a separate machine.
+Every node holds the audit log, whereas only members hold the tasks, so this is a separate state
+machine.
 """
 
 from typing import Annotated
@@ -13,7 +14,7 @@ from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN_READ, Authorizer, actor
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 from microos.task._commands import TaskAction
 from microos.task._record import TaskName, UnixTime
 
@@ -40,7 +41,7 @@ class TaskActionAudited(msgspec.Struct, frozen=True, array_like=True, tag=1):
     pass
 
 
-class TaskAuditMachine(TypedMachine[AuditTaskAction, TaskActionAudited, AuditSnapshot]):
+class TaskAuditStateMachine(TypedStateMachine[AuditTaskAction, TaskActionAudited, AuditSnapshot]):
     number = NUMBER
     name = "task audit records"
 
@@ -95,9 +96,9 @@ class TaskAuditor:
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
-        machine = TaskAuditMachine()
-        kernel.machines.register(machine)
-        kernel.machines.add_audit_trail(lambda: machine.audit)
+        state_machine = TaskAuditStateMachine()
+        kernel.state_machines.register(state_machine)
+        kernel.state_machines.add_audit_trail(lambda: state_machine.audit)
 
     async def record(self, action: TaskAction, name: str, details: str, timeout: float) -> None:
         """Record an action before it takes effect, so that a crash can't leave it unrecorded."""
@@ -105,4 +106,4 @@ class TaskAuditor:
         kernel.access.require("task.write", name)
         now = kernel.runtime.clock.wall()
         command = AuditTaskAction(now, kernel.access.actor(), kernel.name, action, name, details)
-        await kernel.log.execute(TaskAuditMachine, command, timeout=timeout)
+        await kernel.log.execute(TaskAuditStateMachine, command, timeout=timeout)

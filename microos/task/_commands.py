@@ -1,4 +1,4 @@
-"""The commands of the task state machine (`_machine.py`), and their results.
+"""The commands of the task state machine (`_state_machine.py`), and their results.
 
 Results contain no application data, because they are cached in sessions, which clients receive.
 """

@@ -33,9 +33,9 @@ from microos.task._commands import Verdict
 from microos.task._cron import CronExpression, CronSchedule
 from microos.task._function import takes_tick
 from microos.task._inspector import TaskInspector
-from microos.task._machine import TaskMachine
 from microos.task._record import TIME_MAX
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
+from microos.task._state_machine import TaskStateMachine
 
 TIMEOUT = 5.0
 POLL_INTERVAL = 0.05
@@ -169,7 +169,9 @@ class _Ticker:
             return await self._commit(msgspec.structs.replace(command, run=run))
 
     async def _commit(self, command: AdvanceSchedule) -> Verdict:
-        return (await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)).verdicts[0]
+        return (
+            await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
+        ).verdicts[0]
 
     def _warn(self, count: int, reason: str) -> None:
         log_event(

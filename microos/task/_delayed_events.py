@@ -25,8 +25,8 @@ from microos.errors import MicroosError, OverloadedError, RejectedError, Uncerta
 from microos.event._record import EventRecord, decode_record
 from microos.event._writer import EventWriter
 from microos.task._commands import DelayEvent, SettleDelayedEvents
-from microos.task._machine import TaskMachine
 from microos.task._record import TaskRecord
+from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore
 from microos.task._submission import due_time, new_id, quota_error
 from microos.task._table import first_time, keys_until
@@ -98,7 +98,9 @@ class DelayedEventPublisher:
         while True:
             delay = inf
             if self._kernel.log.leads():
-                delay = first_time(self._store.machine.tasks.delayed_events) - self._clock.wall()
+                delay = (
+                    first_time(self._store.state_machine.tasks.delayed_events) - self._clock.wall()
+                )
             if delay > 0:
                 await sleep_until_changed(self._store, delay)
                 continue
@@ -115,7 +117,7 @@ class DelayedEventPublisher:
     async def _publish_due(self) -> None:
         # A leader that is still replaying the log would publish old events again.
         await self._kernel.log.barrier(timeout=TIMEOUT)
-        table = self._store.machine.tasks
+        table = self._store.state_machine.tasks
         keys = keys_until(table.delayed_events, self._clock.wall(), limits.EVENT_BATCH_SIZE)
         due = ((key, table[key]) for key in keys)
         batch = next(in_batches(due, lambda each: (each[1].payload,)), [])
@@ -126,7 +128,7 @@ class DelayedEventPublisher:
             published=tuple((key, event.serial) for key, event in published),
             postponed=tuple((key, retry_at) for key in rejected),
         )
-        await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)
+        await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
 
     async def _publish(self, events: _Events) -> _Events:
         """Publish as many of the events as the store accepts, and return those."""

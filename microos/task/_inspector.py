@@ -21,9 +21,8 @@ from microos._cluster.consensus.ask_member.queries import MemberQuery
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError
-from microos.sync._machine import LockMachine
 from microos.sync._messages import LEADERS
-from microos.task._machine import require_runs
+from microos.sync._state_machine import LockStateMachine
 from microos.task._record import (
     Number,
     TaskName,
@@ -36,6 +35,7 @@ from microos.task._record import (
     task_key,
 )
 from microos.task._schedules import ScheduleRecord
+from microos.task._state_machine import require_runs
 from microos.task._store import TaskStore
 from microos.task._summary import ScheduleStatus, TaskCounts
 from microos.task._table import keys_until
@@ -129,11 +129,11 @@ _decode_reading: Decoder[TaskReading] = Decoder(TaskReading)
 class TaskInspector:
     """Queries a member's task state. Each method raises as `MemberQuery.query` does."""
 
-    def __init__(self, store: TaskStore, locks: LockMachine, discovery: Discovery) -> None:
+    def __init__(self, store: TaskStore, locks: LockStateMachine, discovery: Discovery) -> None:
         self.kernel = kernel = store.kernel
         self._clock = kernel.runtime.clock
         self._store = store
-        self._machine = store.machine
+        self._state_machine = store.state_machine
         self._locks = locks
         self._discovery = discovery
         self._queries = MemberQuery(
@@ -200,7 +200,7 @@ class TaskInspector:
         now = self._clock.wall()
         match request:
             case ReadSchedule(name):
-                return TaskReading(now, schedule=self._machine.schedules.get(name))
+                return TaskReading(now, schedule=self._state_machine.schedules.get(name))
             case ListTasks():
                 return TaskReading(now, tasks=await self._list(request))
             case SelectTasks():
@@ -209,8 +209,8 @@ class TaskInspector:
                 return self._summarize(now)
 
     def _summarize(self, now: float) -> TaskReading:
-        machine = self._machine
-        table = machine.tasks
+        state_machine = self._state_machine
+        table = state_machine.tasks
         soon = keys_until(table.delayed_events, now + POSTPONED_HORIZON, SCAN_BATCH)
         events = [table[key] for key in soon]
         has_due_event = any((event.due or 0.0) <= now for event in events)
@@ -221,7 +221,7 @@ class TaskInspector:
             counts=self._count(),
             schedules=[
                 self._schedule_status(name, stored)
-                for name, stored in sorted(machine.schedules.items())
+                for name, stored in sorted(state_machine.schedules.items())
                 if not stored.has_expired(now)
             ],
             quota=state.limits.quota,
@@ -230,27 +230,29 @@ class TaskInspector:
             largest=largest,
             largest_size=table.backlogs[largest],
             postponed=sorted({each.name for each in events if (each.due or 0.0) > each.enqueued}),
-            has_due=has_due_event or machine.next_due <= now or machine.has_unfinished_steps,
+            has_due=has_due_event
+            or state_machine.next_due <= now
+            or state_machine.has_unfinished_steps,
             forgot_ago=self._store.uptime() - state.forgotten_at if state.forgotten else inf,
             forgotten_age=state.forgotten_age,
         )
 
     def _count(self) -> list[TaskCounts]:
-        table = self._machine.tasks
+        table = self._state_machine.tasks
         by_name: dict[str, dict[str, int]] = {}
         for (name, state), count in table.counts.items():
             by_name.setdefault(name, {})[state] = count
         busiest = nlargest(NAMES_MAX, by_name, key=lambda name: sum(by_name[name].values()))
         counts: list[TaskCounts] = []
         for name in sorted(busiest):
-            each = TaskCounts(name, name in self._machine.workers.offers, **by_name[name])
+            each = TaskCounts(name, name in self._state_machine.workers.offers, **by_name[name])
             if each.queued:
                 each.queued_since = table.queued_since(name)
             counts.append(each)
         return counts
 
     async def _list(self, request: ListTasks) -> list[TaskStatus]:
-        newest_first = list(reversed(self._machine.tasks.state.records))
+        newest_first = list(reversed(self._state_machine.tasks.state.records))
         found = await self._scan(request, newest_first, request.limit, lambda task: True)
         statuses = [self._store.status_of(id_of(key), task) for key, task in found]
         return [
@@ -259,7 +261,7 @@ class TaskInspector:
         ]
 
     async def _select(self, request: SelectTasks) -> TaskReading:
-        table = self._machine.tasks
+        table = self._state_machine.tasks
         oldest_first = list(table.state.records)
         until = request.until
         if until is None:
@@ -278,12 +280,12 @@ class TaskInspector:
         is_wanted: Callable[[TaskRecord], bool],
     ) -> list[tuple[str, TaskRecord]]:
         """Return the first tasks that match a request, without their arguments and results."""
-        counts = self._machine.tasks.counts
+        counts = self._state_machine.tasks.counts
         if not any(counts[name, state] for name in request.names for state in request.states):
             return []
         found: list[tuple[str, TaskRecord]] = []
         for number, key in enumerate(keys, 1):
-            task = None if is_event_key(key) else self._machine.tasks.get(key)
+            task = None if is_event_key(key) else self._state_machine.tasks.get(key)
             is_match = task and task.name in request.names and task.state in request.states
             if task is not None and is_match and is_wanted(task):
                 task.payload = task.data = b""
@@ -299,7 +301,7 @@ class TaskInspector:
         if self._locks.owner(LEADERS, name) is None:
             is_running = self._discovery.instances(service_of(name))
             state = "removed" if is_running else "stopped"
-        run = self._machine.tasks.recall(task_key(name, stored.last_run))
+        run = self._state_machine.tasks.recall(task_key(name, stored.last_run))
         return ScheduleStatus(
             name=name,
             expression=stored.spec.expression,

@@ -238,7 +238,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     # The outcome.
     finished: UnixTime | None = None
     retained_since: UnixTime | None = None
-    """When the task finished, on `TaskMachine.uptime`, which a wrong clock can't advance."""
+    """When the task finished, on `TaskStateMachine.uptime`, which a wrong clock can't advance."""
     reason: str = ""
     """The `reason` of the error that `result` raises, if `data` doesn't hold one."""
     data: bytes = b""

@@ -38,7 +38,7 @@ RETRY_DELAY = 1.0
 class OutcomeReport(NamedTuple):
     operation: FinishAttempt
     history: int
-    """The `MachineRegistry.history` in which the attempt was assigned."""
+    """The `StateMachineRegistry.history` in which the attempt was assigned."""
     on_done: Callable[[], None]
     """Called once the outcome has been committed, or its history has been replaced."""
 
@@ -59,7 +59,7 @@ class OutcomeReporter:
         commit: Callable[[Sequence[FinishAttempt]], Awaitable[None]],
         on_rejected: Callable[[MicroosError], None],
     ) -> None:
-        self._machines = kernel.machines
+        self._state_machines = kernel.state_machines
         self._clock = kernel.runtime.clock
         self._commit = commit
         self._on_rejected = on_rejected
@@ -108,11 +108,11 @@ class OutcomeReporter:
     async def _try_commit(self, reports: list[OutcomeReport]) -> bool:
         """Commit reports as one command, or return False if it is rejected."""
         # In a new history, the fencing number may belong to an unrelated attempt.
-        history = self._machines.history
+        history = self._state_machines.history
         operations = [each.operation for each in reports if each.history == history]
         if operations:
             try:
-                with self._machines.until_history_replaced():
+                with self._state_machines.until_history_replaced():
                     await self._commit(operations)
             except MicroosError as error:
                 self._on_rejected(error)

@@ -212,7 +212,7 @@ class TaskResults:
 
     def _collect(self, request: AwaitTasks, keys: list[str]) -> dict[int, TaskRecord | None]:
         """Return the finished tasks by their position in the request, and None for unknown ones."""
-        table = self._store.machine.tasks
+        table = self._store.state_machine.tasks
         ended: dict[int, TaskRecord | None] = {}
         size = 0
         for position, wanted in enumerate(request.tasks):

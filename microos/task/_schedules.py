@@ -1,4 +1,4 @@
-"""The replicated state of cron schedules, which is part of the task state machine (`_machine.py`).
+"""The replicated state of cron schedules, which is part of the task state machine.
 
 A schedule has a *cursor*: the time up to which its ticks have been settled. One command moves
 the cursor and enqueues the run, provided that nobody else has moved the cursor first, so no tick is

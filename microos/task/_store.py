@@ -1,4 +1,4 @@
-"""Connects the task state machine (`_machine.py`) to a node.
+"""Connects the task state machine (`_state_machine.py`) to a node.
 
 operation ─▶ batched with this node's concurrent operations ─▶ one command on the Raft log
 lookup    ─▶ query, on this node or on a member
@@ -21,8 +21,8 @@ from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._execution.handle import in_caller
 from microos.errors import ConflictError, RejectedError
 from microos.task._commands import TaskBatch, TaskOperation, TaskVerdicts
-from microos.task._machine import TaskMachine, TasksChanged
 from microos.task._record import WAITING, TaskRecord, TaskReference, TaskStatus, task_key
+from microos.task._state_machine import TasksChanged, TaskStateMachine
 
 POLL_WAIT = 10.0
 """Seconds after which a long poll returns even though nothing has happened."""
@@ -46,7 +46,7 @@ class TaskStore:
 
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
-        self.machine = TaskMachine()
+        self.state_machine = TaskStateMachine()
         """Empty unless this node stores the Raft log."""
         self.changed = trio.Event()
         """Set and replaced whenever the state machine changes while this node is the leader."""
@@ -69,7 +69,7 @@ class TaskStore:
             final=RejectedError,
         )
         if not kernel.settings.client:
-            kernel.machines.register(self.machine, self._on_event, members_only=True)
+            kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
             kernel.shutdown.add_handover("tasks", self._tasks_at_risk)
 
     @in_caller
@@ -88,7 +88,7 @@ class TaskStore:
     ) -> list[TaskVerdicts]:
         operations = tuple(each for request in requests for each in request)
         result = await self.kernel.log.execute(
-            TaskMachine,
+            TaskStateMachine,
             TaskBatch(operations, self._clock.wall()),
             timeout=timeout,
             session=session,
@@ -125,7 +125,7 @@ class TaskStore:
         log = self.kernel.log
         if not log.is_local or log.is_durable() or self.kernel.members.staying():
             return None
-        counts = self.machine.tasks.counts
+        counts = self.state_machine.tasks.counts
         count = sum(n for (_, state), n in counts.items() if state in (*WAITING, "running"))
         if not count:
             return None
@@ -135,12 +135,12 @@ class TaskStore:
     # The methods below work only on nodes with a Raft log replica.
 
     def uptime(self) -> float:
-        """Estimate what `TaskMachine.uptime` would be if a command were applied now."""
-        return self.machine.uptime + self._clock.now() - self._changed_at
+        """Estimate what `TaskStateMachine.uptime` would be if a command were applied now."""
+        return self.state_machine.uptime + self._clock.now() - self._changed_at
 
     def status_of(self, id: str, task: TaskRecord) -> TaskStatus:
         status = task.status(id)
-        if task.state == "queued" and task.name not in self.machine.workers.offers:
+        if task.state == "queued" and task.name not in self.state_machine.workers.offers:
             return replace(status, error=no_worker_message(task.name))
         return status
 
@@ -185,20 +185,20 @@ class TaskStore:
 
     async def _look_up(self, lookup: TaskLookup) -> FoundTask | None:
         key = self._key_of(lookup.task)
-        task = None if key is None else self.machine.tasks.recall(key)
+        task = None if key is None else self.state_machine.tasks.recall(key)
         if key is None or task is None:
             return None
         status = self.status_of(lookup.task.id, task)
         if not lookup.wants_record:
             return FoundTask(status)
         if task.state == "blocked":
-            task.after = tuple(self.machine.dependencies.state.unmet[key])
+            task.after = tuple(self.state_machine.dependencies.state.unmet[key])
         return FoundTask(status, task)
 
     def _key_of(self, reference: TaskReference) -> str | None:
         if reference.name is not None:
             return task_key(reference.name, reference.id)
-        keys = self.machine.tasks.keys_with_id(reference.id)
+        keys = self.state_machine.tasks.keys_with_id(reference.id)
         if len(keys) > 1:
             raise ConflictError(
                 f"several services have a task with the ID {reference.id!r}; also name the task's "

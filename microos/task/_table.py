@@ -80,7 +80,7 @@ class TaskTableState(msgspec.Struct, array_like=True):
     """The number of the application's own IDs that were forgotten before `result_ttl`."""
     forgotten_at: float = 0.0
     forgotten_age: float = 0.0
-    """When that last happened, on the machine's uptime, and how old the ID was, in seconds."""
+    """When that last happened, on the state machine's uptime, and the ID's age, in seconds."""
 
 
 class TaskTable:
@@ -244,7 +244,7 @@ class TaskTable:
 
     @property
     def next_removal(self) -> float:
-        """When `result_ttl` next ends for a task, on the machine's uptime."""
+        """When `result_ttl` next ends for a task, on the state machine's uptime."""
         oldest = min(
             first_time(self._completed),
             first_time(self._failed),

@@ -3,7 +3,7 @@
     handle = await node.tasks.enqueue(send_mail, order, delay=3600)
 
 A task is stored in the Raft log, whose state machine assigns it to a worker with a free slot
-(`_machine.py`). That worker runs it and reports its outcome (`_worker.py`).
+(`_state_machine.py`). That worker runs it and reports its outcome (`_worker.py`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The leader's timer, which tells the task state machine what it can't know by itself.
 
-The machine has neither a clock nor a failure detector. The leader sends it `AdvanceTasks` when a
-task becomes due or expires, when a rate limit allows the next start, when a result has been kept
-long enough, and when gossip changes its mind about a worker. An idle queue causes no commands.
+The state machine has neither a clock nor a failure detector. The leader sends it `AdvanceTasks`
+when a task becomes due or expires, when a rate limit allows the next start, when a result has been
+kept long enough, and when gossip changes its mind about a worker. An idle queue causes no commands.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.raft.diagnostics import BecameLeader
 from microos.task._commands import AdvanceTasks, TaskLimits
-from microos.task._machine import TaskMachine
+from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore, no_worker_message
 
 TIMEOUT = 5.0
@@ -74,7 +74,7 @@ class TaskTimer:
         self._clock = kernel.runtime.clock
         self._observe = kernel.runtime.observe
         self._store = store
-        self._machine = store.machine
+        self._state_machine = store.state_machine
         settings = kernel.settings.task
         self._limits = TaskLimits(settings.quota, settings.result_ttl, settings.remembered_ids)
         self._warnings = RepeatedWarnings(store)
@@ -125,28 +125,30 @@ class TaskTimer:
 
     def _delay(self) -> float:
         """Return the number of seconds until the state machine needs a command."""
-        machine = self._machine
+        state_machine = self._state_machine
         if not self._kernel.log.leads():
             return inf
         # A new leader's first command lets the state machine notice a restore.
-        is_in_use = len(machine.tasks) > 0 or bool(machine.workers.state.workers)
+        is_in_use = len(state_machine.tasks) > 0 or bool(state_machine.workers.state.workers)
         if self._is_new_leader and is_in_use:
             return 0.0
         self._is_new_leader = False
-        if machine.tasks.state.limits != self._limits or machine.has_unfinished_steps:
+        if state_machine.tasks.state.limits != self._limits or state_machine.has_unfinished_steps:
             return 0.0
-        if machine.workers.suspected != self._suspected():
+        if state_machine.workers.suspected != self._suspected():
             return 0.0
-        next_uptime = min(machine.next_allowed, machine.tasks.next_removal + REMOVAL_SLACK)
-        return min(machine.next_due - self._clock.wall(), next_uptime - self._store.uptime())
+        next_uptime = min(
+            state_machine.next_allowed, state_machine.tasks.next_removal + REMOVAL_SLACK
+        )
+        return min(state_machine.next_due - self._clock.wall(), next_uptime - self._store.uptime())
 
     def _suspected(self) -> tuple[int, ...]:
-        workers = self._machine.workers.state.workers
+        workers = self._state_machine.workers.state.workers
         return tuple(session for session in sorted(workers) if self._is_suspected(session))
 
     def _is_suspected(self, session: int) -> bool:
         group = self._kernel.log.group
-        owner = None if group is None else group.machines.sessions().get(SessionId(session))
+        owner = None if group is None else group.state_machines.sessions().get(SessionId(session))
         if owner is None or is_untrusted(owner.node_id):  # Untrusted clients don't gossip.
             return False
         # Sessions outlast a restart of the whole cluster. Gossip then reports no failure, because
@@ -156,12 +158,12 @@ class TaskTimer:
     async def _advance(self) -> None:
         command = AdvanceTasks(self._clock.wall(), self._limits, self._suspected())
         with self._kernel.telemetry.recorder.span(INTERNAL, "task.schedule"):
-            await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)
+            await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
         self._is_new_leader = False
 
     def _warn_about_losses(self) -> float:
         """Log what the leader sees going wrong, and return the seconds until it must look again."""
-        state = self._machine.tasks.state
+        state = self._state_machine.tasks.state
         has_evicted = state.evicted > self._evicted
         has_forgotten = state.forgotten > self._forgotten
         self._evicted = state.evicted
@@ -191,8 +193,8 @@ class TaskTimer:
         now = self._clock.now()
         self._unserved_since = {
             name: self._unserved_since.get(name, now)
-            for name, _ in self._machine.tasks.queues
-            if name not in self._machine.workers.offers
+            for name, _ in self._state_machine.tasks.queues
+            if name not in self._state_machine.workers.offers
         }
         next_check = inf
         for name, since in self._unserved_since.items():

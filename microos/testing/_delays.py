@@ -14,8 +14,8 @@ from microos._execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.task._commands import RescheduleTask, SettleDelayedEvents
-from microos.task._machine import TaskMachine
 from microos.task._record import id_of
+from microos.task._state_machine import TaskStateMachine
 from microos.task._store import no_worker_message
 from microos.task._table import key_of
 from microos.testing._daemons import TIMEOUT
@@ -128,10 +128,10 @@ async def _skip_delays(node: Node) -> list[str]:
     if not log.is_local:
         raise ValueError(f"node {node.name} doesn't store tasks; pass a voter to skip_delays")
     await log.barrier(timeout=TIMEOUT)
-    table = store.machine.tasks
+    table = store.state_machine.tasks
     tasks = {key: table[key] for key in map(key_of, table.delayed_tasks)}
     # A blocked task isn't due before its dependencies, so it comes last.
-    tasks |= {key: table[key] for key in store.machine.dependencies.state.unmet}
+    tasks |= {key: table[key] for key in store.state_machine.dependencies.state.unmet}
     requests = [
         RescheduleTask(id_of(key), task.name, None)
         for key, task in tasks.items()
@@ -141,5 +141,7 @@ async def _skip_delays(node: Node) -> list[str]:
     for part in in_batches(requests, lambda each: (encode(each),)):
         await store.submit(part, TIMEOUT)
     for due in in_batches(events, lambda each: (encode(each),)):
-        await log.execute(TaskMachine, SettleDelayedEvents(postponed=tuple(due)), timeout=TIMEOUT)
+        await log.execute(
+            TaskStateMachine, SettleDelayedEvents(postponed=tuple(due)), timeout=TIMEOUT
+        )
     return [request.id for request in requests]

@@ -38,7 +38,7 @@ from microos._admin.registry import AdminCaller, AdminOperation
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._cluster.gateway import TOKEN_MAX_AGE
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._node.node import Node
 from microos._security.access import (
     ADMIN,
@@ -52,7 +52,6 @@ from microos._security.access import (
     on_behalf_of,
 )
 from microos._telemetry.span import Span
-from microos.auth._machine import AuthMachine
 from microos.auth._messages import (
     DeleteAccount,
     RemoveRule,
@@ -60,31 +59,32 @@ from microos.auth._messages import (
     StoredAccount,
     UpdateAccount,
 )
+from microos.auth._state_machine import AuthStateMachine
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
-from microos.event._group_machine import (
+from microos.event._group_state_machine import (
     CommitOffsets,
     DeleteGroup,
-    GroupMachine,
+    GroupStateMachine,
     JoinGroup,
     ReportFailures,
 )
-from microos.event._machine import EventMachine, PublishEvents
 from microos.event._record import EventRecord
+from microos.event._state_machine import EventStateMachine, PublishEvents
 from microos.http._endpoint import HttpCaller
 from microos.kv._durable import BeginUpdateTurn, DurableGet, PollDurableChanges
-from microos.kv._durable_machine import (
+from microos.kv._durable_state_machine import (
     DeclareDurableBucket,
     DurableIncrement,
-    DurableMachine,
     DurableNames,
+    DurableStateMachine,
 )
 from microos.log._recent import recent
-from microos.monitor._inventory import ForgetOutage, InventoryMachine, UpdateInventory
+from microos.monitor._inventory import ForgetOutage, InventoryStateMachine, UpdateInventory
 from microos.ring.entry import name_of
 from microos.ring.epochs import DecommissionOwners
 from microos.rpc.messages import APPLICATION
 from microos.service import Service
-from microos.task._audit import AuditTaskAction, TaskAuditMachine
+from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
 from microos.task._commands import (
     AttemptOutcome,
     DelayEvent,
@@ -94,8 +94,8 @@ from microos.task._commands import (
     TaskBatch,
     UpdateAttempt,
 )
-from microos.task._machine import TaskMachine
 from microos.task._schedules import AdvanceSchedule, ScheduleSpec
+from microos.task._state_machine import TaskStateMachine
 from microos.trace._traces import ids_with_prefix
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
@@ -153,8 +153,8 @@ async def send(node: Node) -> Any:
     return DELIVERED
 
 
-def submit(node: Node, machine: Any, command: object) -> Any:
-    return node._kernel.log.execute(machine, command, timeout=2.0)
+def submit(node: Node, state_machine: Any, command: object) -> Any:
+    return node._kernel.log.execute(state_machine, command, timeout=2.0)
 
 
 def request(node: Node, endpoint: str, body: object) -> Any:
@@ -480,23 +480,23 @@ MEMBER_METHODS: list[Probe] = [
 DURABLE_KEY = name_of(f"{SECRET}-durable", SECRET.encode())
 AUDIT = AuditContext(1, "web", "n3")
 RAW_REQUESTS: list[Probe] = [
-    lambda node: submit(node, AuthMachine, DeleteAccount(AUDIT, SECRET)),
-    lambda node: submit(node, AuthMachine, UpdateAccount(AUDIT, StoredAccount(SECRET))),
-    lambda node: submit(node, AuthMachine, RemoveRule(AUDIT, 1)),
-    lambda node: submit(node, AuthMachine, SetPolicyMode(AUDIT, "off")),
-    lambda node: submit(node, OwnershipMachine, DecommissionOwners(())),
-    lambda node: submit(node, InventoryMachine, UpdateInventory()),
-    lambda node: submit(node, InventoryMachine, ForgetOutage("service", "shop")),
+    lambda node: submit(node, AuthStateMachine, DeleteAccount(AUDIT, SECRET)),
+    lambda node: submit(node, AuthStateMachine, UpdateAccount(AUDIT, StoredAccount(SECRET))),
+    lambda node: submit(node, AuthStateMachine, RemoveRule(AUDIT, 1)),
+    lambda node: submit(node, AuthStateMachine, SetPolicyMode(AUDIT, "off")),
+    lambda node: submit(node, OwnershipStateMachine, DecommissionOwners(())),
+    lambda node: submit(node, InventoryStateMachine, UpdateInventory()),
+    lambda node: submit(node, InventoryStateMachine, ForgetOutage("service", "shop")),
     lambda node: submit(node, DurableNames, DeclareDurableBucket("other")),
-    lambda node: submit(node, DurableMachine, DurableIncrement(DURABLE_KEY, 1, 0, True)),
+    lambda node: submit(node, DurableStateMachine, DurableIncrement(DURABLE_KEY, 1, 0, True)),
     lambda node: submit(
-        node, GroupMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)
+        node, GroupStateMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)
     ),
     lambda node: submit(
-        node, GroupMachine, JoinGroup("own", 1, 0, node.name, ("**",), 0, "web", node.id)
+        node, GroupStateMachine, JoinGroup("own", 1, 0, node.name, ("**",), 0, "web", node.id)
     ),
-    lambda node: submit(node, GroupMachine, CommitOffsets("readers", 1, 0, ())),
-    lambda node: submit(node, GroupMachine, DeleteGroup("readers")),
+    lambda node: submit(node, GroupStateMachine, CommitOffsets("readers", 1, 0, ())),
+    lambda node: submit(node, GroupStateMachine, DeleteGroup("readers")),
     lambda node: request(node, "microos.event.dead_letter", ["readers", SECRET, 1, 0, 1, ""]),
     lambda node: request(node, "microos.kv.durable", DurableGet([DURABLE_KEY])),
     lambda node: request(node, "microos.kv.turn", BeginUpdateTurn(DURABLE_KEY, False)),
@@ -553,7 +553,7 @@ OWN_SESSION_COMMANDS = "AnnounceClient ReleaseLock CancelAcquire LeaveGroup".spl
 
 
 def operate(node: Node, operation: Any) -> Any:
-    return submit(node, TaskMachine, TaskBatch((operation,), 0.0))
+    return submit(node, TaskStateMachine, TaskBatch((operation,), 0.0))
 
 
 FORGED_EVENT = encode(EventRecord("microos.node.joined", SECRET, "", 0, "web", b""))
@@ -561,18 +561,20 @@ SCHEDULE = AdvanceSchedule(
     f"shop.{SECRET}_job", None, ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0), 0.0, 1e11
 )
 WORKER_REQUESTS: list[Probe] = [
-    lambda node: submit(node, TaskMachine, SCHEDULE),
+    lambda node: submit(node, TaskStateMachine, SCHEDULE),
     lambda node: node._features.task_inspector.read_schedule(SCHEDULE.name, 2.0),
     lambda node: operate(node, RegisterWorker(1, node.id, node.name, (FunctionSpec(TASK.name),))),
     lambda node: operate(node, RegisterWorker(1, "another", node.name, ())),
     lambda node: operate(node, FinishAttempt(SECRET, TASK.name, 1, AttemptOutcome("succeeded"))),
     lambda node: operate(node, UpdateAttempt(SECRET, TASK.name, 1, 0.5, "", False)),
     lambda node: operate(node, DelayEvent(FORGED_EVENT, 1.0, False)),
-    lambda node: submit(node, EventMachine, PublishEvents((FORGED_EVENT,))),
+    lambda node: submit(node, EventStateMachine, PublishEvents((FORGED_EVENT,))),
     lambda node: submit(
-        node, TaskAuditMachine, AuditTaskAction(0.0, "root", node.name, "cancel", TASK.name, "t")
+        node,
+        TaskAuditStateMachine,
+        AuditTaskAction(0.0, "root", node.name, "cancel", TASK.name, "t"),
     ),
-    lambda node: submit(node, GroupMachine, ReportFailures("readers", (), (1,))),
+    lambda node: submit(node, GroupStateMachine, ReportFailures("readers", (), (1,))),
 ]
 """Attempts to pose as a worker, the scheduler or another operator, which no rule can allow."""
 
@@ -641,7 +643,7 @@ class Matrix:
             microos.remote(SCHEDULE.name, returns=str), id=f"{SECRET}-2", delay=1e6
         )
         await node.tasks.enqueue(TASK, SECRET, id=f"{SECRET}-3")
-        await submit(node, TaskMachine, SCHEDULE)
+        await submit(node, TaskStateMachine, SCHEDULE)
         for value in ("", SECRET):
             await node.config.set(SECRET, value)
         await node.config.set("password", SECRET, secret=True)
@@ -714,9 +716,9 @@ class Matrix:
         access._observe = partial(observe, access._observe)
         handlers = node._kernel.calls.untrusted_handlers
         handlers |= {name: partial(handle, name, each) for name, each in handlers.items()}
-        machine: Any
-        for machine in node._kernel.machines.all:
-            machine.authorize = partial(authorize, machine.authorize)
+        state_machine: Any
+        for state_machine in node._kernel.state_machines.all:
+            state_machine.authorize = partial(authorize, state_machine.authorize)
 
     async def identity(self, name: str, scopes: Iterable[str], **options: Any) -> Identity:
         auth = self.cluster[HOLDER].auth
@@ -894,20 +896,20 @@ class Matrix:
         found -= self.denied
         probed = {*self.denied, *OWN_SESSION_COMMANDS}
         with on_behalf_of(admin):
-            for machine in kernel.machines.all:
-                commands = get_args(vars(type(machine))["__orig_bases__"][0])[0]
+            for state_machine in kernel.state_machines.all:
+                commands = get_args(vars(type(state_machine))["__orig_bases__"][0])[0]
                 for kind in get_args(commands) or [commands]:
                     if kind.__name__ not in probed and not is_for_members(
-                        machine, kind, kernel.access
+                        state_machine, kind, kernel.access
                     ):
                         found.add(kind.__name__)
         return found
 
 
-def is_for_members(machine: Any, command: Any, access: Authorizer) -> bool:
+def is_for_members(state_machine: Any, command: Any, access: Authorizer) -> bool:
     """Return whether a type of command is denied to every client, whatever it contains."""
     try:
-        machine.authorize(command(*[None] * len(command.__struct_fields__)), access)
+        state_machine.authorize(command(*[None] * len(command.__struct_fields__)), access)
     except Exception as error:
         return "only members may submit it" in str(error)
     return False

@@ -364,10 +364,10 @@ def test_an_unknown_machine_with_an_expired_token_cannot_flood_the_log() -> None
         await cluster.sleep(2.0)
         group = cluster[0]._kernel.log.group
         assert isinstance(group, MemberGroup)
-        before = group.machines.applied
+        before = group.state_machines.applied
 
         assert [await request_admission(cluster, token) for _ in range(5)] == ["token_expired"] * 5
-        assert group.machines.applied <= before + 1
+        assert group.state_machines.applied <= before + 1
 
     run_cluster(scenario, 1, seed=1, first=0, settings=SETTINGS)
 
@@ -754,7 +754,7 @@ def test_no_member_can_impersonate_another() -> None:
         await cluster[2].config.set("limits", 1)
         async with cluster[1].sync.lock("ledger", ttl=30.0) as lease:
             assert isinstance(attacker.log.group, MemberGroup)
-            sessions = attacker.log.group.machines.sessions().items()
+            sessions = attacker.log.group.state_machines.sessions().items()
             own = next(id for id, info in sessions if info.node_id == attacker.node_id)
             others = [id for id, info in sessions if info.node_id == cluster[1].id]
             commands = [

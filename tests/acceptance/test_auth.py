@@ -22,8 +22,8 @@ from microos.auth import _issuer as issuer
 from microos.auth import _passwords as passwords
 from microos.auth import _rejections as rejections
 from microos.auth._issuer import Token, TokenIssuer
-from microos.auth._machine import RETRY_WINDOW
 from microos.auth._messages import SigningKey
+from microos.auth._state_machine import RETRY_WINDOW
 from microos.auth._tokens import base64url, challenge_of, claims_of, decrypt_key
 from microos.errors import (
     ConflictError,
@@ -216,7 +216,7 @@ def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes(
                 for node in (b, c, a):
                     assert (await node.auth.verify(issued.access_token)).name == "billing"
                 await cluster.sleep(0.08)
-        assert len(a.auth._machine.keys) == 4
+        assert len(a.auth._state_machine.keys) == 4
         assert await is_valid(c, token.access_token)
 
         # Crash the leader after it has issued a token.
@@ -702,9 +702,9 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
             assert await reasons(partial(a.call, PLAIN[1])) == ["forbidden"]
         await cluster.sleep(1.0)
 
-        machine, keyring = a.auth._machine, a._kernel.keyring
+        state_machine, keyring = a.auth._state_machine, a._kernel.keyring
         assert keyring is not None
-        keys.extend(decrypt_key(key, keyring) for key in machine.keys.values())
+        keys.extend(decrypt_key(key, keyring) for key in state_machine.keys.values())
         for member in cluster.machines:
             files = member.memory_disk.seen()
             assert any(name.endswith(".snap") for name in files)
@@ -804,7 +804,7 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
         await cluster.ready()
         auth = cluster[0].auth
         await auth.accounts.create("web", **WEB)
-        revision, barrier = auth._machine.revision, ReplicatedLog.barrier
+        revision, barrier = auth._state_machine.revision, ReplicatedLog.barrier
 
         async def look(log: ReplicatedLog, *, timeout: float) -> None:
             looks.append(timeout)
@@ -814,7 +814,7 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
         exchange = partial(auth.logins.exchange, "web", "x", redirect=REDIRECT, verifier=VERIFIER)
         refresh = partial(auth.logins.refresh, "web", f"{'x' * 24}.x")
         assert await reasons(*[exchange, refresh] * 20) == ["invalid_grant"] * 40
-        assert auth._machine.revision == revision
+        assert auth._state_machine.revision == revision
 
     run_cluster(scenario, 1, seed=8, settings=SETTINGS)
 

@@ -20,7 +20,7 @@ from microos._cluster.consensus.feed.protocol import FeedEntries, FeedSnapshotCh
 from microos._cluster.consensus.feed.streamer import StateStreamer
 from microos._cluster.consensus.member.group import MemberGroup
 from microos.gossip.members import MemberState, listed_members
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import EntryKind, RaftEntry
 from microos.settings._settings import tune
 from microos.testing._sim.machine import PORT
@@ -178,11 +178,11 @@ def malformed_messages(
     kind: str, group: MemberGroup, cluster: bytes
 ) -> Iterator[FeedSnapshotChunk | FeedEntries]:
     """Yield the malformed messages that a faulty member sends to a client."""
-    machines = group.machines
-    *chunks, last = machines.snapshot()
+    state_machines = group.state_machines
+    *chunks, last = state_machines.snapshot()
 
     def entry(offset: int, time: int) -> FeedEntries:
-        index = Index(machines.applied + offset)
+        index = Index(state_machines.applied + offset)
         return FeedEntries(NodeId(""), (RaftEntry(Term(1), index, time, EntryKind.COMMAND, b"x"),))
 
     if kind == "entries first":
@@ -191,8 +191,8 @@ def malformed_messages(
     if kind == "damaged":
         last = b"\xc1"
     for data in chunks:
-        yield FeedSnapshotChunk(cluster, machines.epoch, machines.applied, data, False)
-    yield FeedSnapshotChunk(cluster, machines.epoch, machines.applied, last, True)
+        yield FeedSnapshotChunk(cluster, state_machines.epoch, state_machines.applied, data, False)
+    yield FeedSnapshotChunk(cluster, state_machines.epoch, state_machines.applied, last, True)
     yield entry(5, 1 << 60) if kind == "gap" else entry(1, 0)
 
 
@@ -228,8 +228,8 @@ def record_snapshots(monkeypatch: pytest.MonkeyPatch, snapshots: list[Index]) ->
     """Record the log index of every snapshot that is taken for clients."""
 
     class Snapshot(streamer._SharedSnapshot):
-        def __init__(self, machines: CompositeMachine, chunks: list[bytes]) -> None:
-            super().__init__(machines, chunks)
+        def __init__(self, state_machines: CompositeStateMachine, chunks: list[bytes]) -> None:
+            super().__init__(state_machines, chunks)
             snapshots.append(self.index)
 
     monkeypatch.setattr(streamer, "_SharedSnapshot", Snapshot)

@@ -72,9 +72,9 @@ def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_not
             await node.config.read_latest("one")
         await cluster.sleep(1.0)
 
-        records = [record for node in cluster.nodes for record in node.config._machine.audit]
+        records = [record for node in cluster.nodes for record in node.config._state_machine.audit]
         assert len(records) == 2 * 3
-        stored = [each for node in cluster.nodes for each in node.config._machine.documents()]
+        stored = [each for node in cluster.nodes for each in node.config._state_machine.documents()]
         assert len(stored) == 2 * 3
         assert len({item.document for item in stored}) == 1
         # The initial state and the one real change.
@@ -193,10 +193,10 @@ def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None
         for node in cluster.nodes:
             state = await node.config.read_latest("counter", timeout=10.0)
             assert (state.value, state.version) == (999, 1000)
-            audit = [r for r in node.config._machine.audit if r.target == "counter"]
+            audit = [r for r in node.config._state_machine.audit if r.target == "counter"]
             assert [record.version for record in audit] == versions
             assert len({record.revision for record in audit}) == 1000
-            node.config._machine.audit.check()
+            node.config._state_machine.audit.check()
 
     run_cluster(scenario, seed=seed)
 
@@ -312,7 +312,7 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
                 for number in range(1000):
                     nursery.start_soon(config.set, f"d{number}", [value, "x" * 1000])
 
-        state = config._machine.snapshot()
+        state = config._state_machine.snapshot()
         assert len(config.audit(limit=20_000)) == limits.AUDIT_RECORDS_MAX
         assert sum(map(len, cluster.machines[0].memory_disk.seen().values())) <= 3 * len(state)
         cluster.crash(1)
@@ -320,7 +320,7 @@ def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -
         started = time.process_time()
         await cluster.ready(within=5.0)
         took = time.process_time() - started
-        assert cluster[1].config._machine.snapshot() == state
+        assert cluster[1].config._state_machine.snapshot() == state
         # This is the CPU time of both nodes, so only fail on a gross slowdown.
         print(f"a new node catches up in {took:.2f} s (budget: 5 s)")
         assert took < 50.0

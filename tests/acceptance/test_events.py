@@ -107,13 +107,13 @@ def members(*groups: Group) -> Callable[[int], list[Service]]:
 async def joined(cluster: Cluster, *groups: Group) -> None:
     """Wait until every consumer of these groups has been assigned partitions."""
     await cluster.ready()
-    state = cluster.nodes[0].events._parts.consumer_groups.machine.groups
+    state = cluster.nodes[0].events._parts.consumer_groups.state_machine.groups
 
     def all_joined() -> bool:
         return all(
             group.name in state
             and len({partition.owner for partition in state[group.name].partitions})
-            == len(group.machines)
+            == len(group.state_machines)
             for group in groups
         )
 
@@ -237,7 +237,7 @@ def test_events_of_a_crashed_leader_are_handled_by_the_other_consumers() -> None
 def key_of(cluster: Cluster, machine: int) -> str:
     """Return a key whose partition is assigned to the consumer on `machine`."""
     node = cluster[machine]
-    state = node.events._parts.consumer_groups.machine.groups["mailer"]
+    state = node.events._parts.consumer_groups.state_machine.groups["mailer"]
     names = {member: found.node for member, found in state.consumers}
     for number in range(10_000):
         owner = state.partitions[key_hash(str(number), 0) % PARTITIONS].owner
@@ -375,7 +375,9 @@ def test_stalled_subscriber_slows_down_no_other_and_misses_nothing() -> None:
             assert behind == {"slow": begin + 40, "fast": 0}
             await cluster.sleep(5.0)
         assert slow.values == [0]
-        partitions = cluster[0].events._parts.consumer_groups.machine.groups["slow"].partitions
+        partitions = (
+            cluster[0].events._parts.consumer_groups.state_machine.groups["slow"].partitions
+        )
         assert (
             sum(len(each.progress.pending) for each in partitions) == limits.EVENTS_PENDING_PER_KEY
         )
@@ -490,8 +492,8 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
         expected = [(origin, round) for round in range(4) for origin in origins]
         log = cluster[4].events._store
         assert isinstance(log, EventLog)
-        closed = log.machine.closed
-        needed = {each.file for each in closed if log.machine.chunk_in_memory(each) is None}
+        closed = log.state_machine.closed
+        needed = {each.file for each in closed if log.state_machine.chunk_in_memory(each) is None}
         assert needed
         while not needed <= {*await chunk_files(cluster, 4)}:
             await cluster.sleep(0.1)

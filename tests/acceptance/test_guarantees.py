@@ -15,8 +15,8 @@ from microos import NoQuorumError, Service, Settings, UncertainError
 from microos.auth import acting_as
 from microos.event._chunk import EventChunk
 from microos.event._log import EventLog
-from microos.event._machine import ClosedChunk
 from microos.event._record import PARTITIONS, key_hash
+from microos.event._state_machine import ClosedChunk
 from tests.acceptance.packages import SETTINGS as WITH_SECRET
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_kv import number_of_fact, owners, ready

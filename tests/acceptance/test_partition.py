@@ -116,7 +116,7 @@ def agree(cluster: Cluster) -> bool:
         (
             {member.name: member.state.name for member in node.members()},
             [node.config.read(name) for name in node.config.paths()],
-            node.events._parts.log.machine.last if node.events._parts.log else 0,
+            node.events._parts.log.state_machine.last if node.events._parts.log else 0,
             (node.auth.policy.rules(), node.auth.accounts.list()),
         )
         for node in cluster.nodes

@@ -121,7 +121,7 @@ def test_every_key_of_a_member_ends_at_the_moment_that_a_node_revokes_it(seed: i
                     "eve", create_recovery_proof(old, "eve", bytes(12))
                 )
         late = new_key(a._kernel.runtime.entropy, old, 0)
-        newest = next(reversed(a.auth._machine.keys))
+        newest = next(reversed(a.auth._state_machine.keys))
         await a.auth._log.submit(AddSigningKey(a.auth._log.audit_context(), late, newest), 5.0)
         assert late.id not in key_ids(a)
         assert await is_valid(a, (await a.auth.issue("billing", secret)).access_token)

@@ -101,7 +101,7 @@ def test_a_node_catches_up_after_one_snapshot(role: str) -> None:
         await cluster.sleep(3.0)
         group = cluster[0]._kernel.log.group
         assert group is not None
-        state = sum(map(len, group.machines.snapshot()))
+        state = sum(map(len, group.state_machines.snapshot()))
         cluster.throttle(1, RATE)
         cluster.start(1, ring=NO_REPLICAS, **ROLES[role])
 

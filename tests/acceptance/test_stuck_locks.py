@@ -15,8 +15,8 @@ from microos._node.node import Node
 from microos._security.access import AuditContext
 from microos.errors import ConflictError, LeaseLostError, UnauthorizedError, UnavailableError
 from microos.settings import Settings
-from microos.sync._machine import LockMachine
 from microos.sync._messages import ForceRelease
+from microos.sync._state_machine import LockStateMachine
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_untrusted_resources import run
 from tests.sim.scenario import Cluster, run_cluster
@@ -89,15 +89,15 @@ def test_an_untrusted_client_can_be_evicted_but_cannot_evict() -> None:
             context = AuditContext(1, "orders", client.name)
             command = ForceRelease("default", "stock", owner.token, context)
             with pytest.raises(UnauthorizedError):
-                await client._kernel.log.execute(LockMachine, command, timeout=5.0)
-            assert not [*client.sync._machine.audit]
+                await client._kernel.log.execute(LockStateMachine, command, timeout=5.0)
+            assert not [*client.sync._state_machine.audit]
 
         # The client's next view shows neither the grant nor the release, but it must not hang.
         first = await held(cluster, cluster[0], "queue")
         waiter = Holder(cluster, orders, "queue", wait=math.inf)
         await cluster.wait_until(lambda: bool(cluster[0].sync.waiters("queue")), 5.0)
         await cluster.sleep(0.5)
-        handlers, number = orders._kernel.machines.handlers, LockMachine.number
+        handlers, number = orders._kernel.state_machines.handlers, LockStateMachine.number
         on_event, handlers[number] = handlers[number], lambda event: None
         await cluster[0].sync.force_release("queue", first.token)
         skipped = cluster[0].sync.owners()[2]
@@ -116,7 +116,7 @@ def test_a_holder_that_misses_the_forced_release_fails_when_it_leaves_the_block(
         node = cluster[(cluster.leader() + 1) % 3]
         with pytest.raises(LeaseLostError, match="revoked"):
             async with node.sync.lock("ledger") as lease:
-                node._kernel.machines.handlers.pop(LockMachine.number)
+                node._kernel.state_machines.handlers.pop(LockStateMachine.number)
                 await node.sync.force_release("ledger", lease.token)
                 successor = await held(cluster, cluster[cluster.leader()], "ledger")
         await cluster.sleep(1.0)

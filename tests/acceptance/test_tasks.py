@@ -91,7 +91,7 @@ def test_every_acknowledged_task_finishes_despite_crashes_and_partitions(seed: i
         for number in sorted({*range(60)} - cancelled):
             assert await client.tasks.get(f"t{number}").result(timeout=90.0) == 2 * number
         assert cancelled and {*runs} >= {*range(60)} - cancelled
-        cluster[0].tasks._store.machine.check()
+        cluster[0].tasks._store.state_machine.check()
 
     services = lambda number: [mailer(runs, 0.5)] if number < 3 else []  # noqa: E731
     run_cluster(scenario, 4, first=3, seed=seed, services=services)
@@ -215,8 +215,8 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
         member, worker, producer = cluster.nodes
         with producer._kernel.telemetry.recorder.span("internal", "checkout") as span:
             handle = await producer.tasks.enqueue(send, 1, delay=45.0)
-        machines = [node.tasks._store.machine for node in cluster.nodes]
-        assert [len(machine.tasks) for machine in machines] == [1, 0, 0]
+        state_machines = [node.tasks._store.state_machine for node in cluster.nodes]
+        assert [len(state_machine.tasks) for state_machine in state_machines] == [1, 0, 0]
 
         due, changed = (await handle.status()).due, member.tasks._store.changed
         await cluster.sleep(43.0)
@@ -224,7 +224,7 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
         assert await handle.result() == 2
         # Polling would delay the task or its result by up to one interval.
         assert 0 <= member._kernel.runtime.clock.wall() - due < 0.1
-        assert [len(machine.tasks) for machine in machines] == [1, 0, 0]
+        assert [len(state_machine.tasks) for state_machine in state_machines] == [1, 0, 0]
 
         spans = (await member.traces.read(trace_id_of(span))).spans
         enqueued, run = (each for each in spans if each.fields.get("task") == handle.id)
@@ -286,7 +286,7 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
             "interrupted",
             "succeeded",
         ]
-        (session,) = cluster[0].tasks._store.machine.workers.offers["mailer.send"]
+        (session,) = cluster[0].tasks._store.state_machine.workers.offers["mailer.send"]
         with pytest.raises(UnauthorizedError, match="belongs to another node"):
             await AssignmentFeed(cluster[1].tasks._store).poll(
                 PollAssignments(session, 0, frozenset())
@@ -316,7 +316,7 @@ def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually()
             await cluster.sleep(1.0)
             await node.events.topic("noise").publish(0)
 
-        assert len(node.tasks._store.machine.tasks) == 0
+        assert len(node.tasks._store.state_machine.tasks) == 0
 
     run_cluster(scenario, 1)
 

@@ -12,7 +12,6 @@ import microos
 from microos._security.access import AuditContext, acting_as
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import FAILURE_BURST, MACHINE_FACTOR
-from microos.auth._machine import AuthMachine
 from microos.auth._messages import (
     AddSigningKey,
     AuthCommand,
@@ -26,6 +25,7 @@ from microos.auth._messages import (
     SigningKey,
     StoredAccount,
 )
+from microos.auth._state_machine import AuthStateMachine
 from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import UnauthorizedError
 from microos.service import Service
@@ -85,7 +85,7 @@ def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -
         await start(cluster)
         member, client = cluster[0], cluster[3]
         auth, logins = client.auth, client.auth.logins
-        assert [*auth._machine.accounts] == ["site"]  # The view already reflects its token.
+        assert [*auth._state_machine.accounts] == ["site"]  # The view already reflects its token.
         secret = await member.auth.accounts.create(
             "shop", redirects=[REDIRECT], login_scopes=["read"]
         )
@@ -103,11 +103,11 @@ def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -
         login = await logins.refresh("shop", first.refresh_token, secret=secret)
         assert (await auth.verify(login.access_token)).held == {"read"}
 
-        held, machine = auth._machine.snapshot(), member.auth._machine
+        held, state_machine = auth._state_machine.snapshot(), member.auth._state_machine
         secrets = [
-            *(key.encrypted_key for key in machine.keys.values()),
-            *(account.secret.encode() for account in machine.accounts.values()),
-            *machine.codes,
+            *(key.encrypted_key for key in state_machine.keys.values()),
+            *(account.secret.encode() for account in state_machine.accounts.values()),
+            *state_machine.codes,
             claims_of(login.access_token)["sid"].encode(),
             b"shop",
         ]
@@ -152,7 +152,7 @@ def test_a_client_administers_only_with_the_scope() -> None:
         member, client = cluster[0], cluster[3]
 
         async def attempts(*commands: AuthCommand) -> set[str]:
-            execute = partial(client._kernel.log.execute, AuthMachine, timeout=5.0)
+            execute = partial(client._kernel.log.execute, AuthStateMachine, timeout=5.0)
             return set(await reasons(*(partial(execute, command) for command in commands)))
 
         own, other = AuditContext(0, "web", "n3"), AuditContext(0, "ann", "n3")

@@ -86,7 +86,7 @@ def test_a_client_serves_and_calls_without_keys_or_datagrams() -> None:
         assert client.log.group
         keys = member.registered.credentials.cluster
         held = encode(client.registered.credentials) + b"".join(
-            client.log.group.machines.snapshot()
+            client.log.group.state_machines.snapshot()
         )
         assert client.keyring is None
         assert not [key for key in (keys.traffic, *keys.secrets) if key in held]
@@ -167,7 +167,7 @@ def test_a_client_cannot_act_as_a_member_or_as_another_node() -> None:
         impostor = AnnounceClient(
             member.node_id, boot, "n0", address, "", b"", HealthAdvert(), False
         )
-        for machine, session, body in [
+        for state_machine, session, body in [
             (0, 0, OpenSession(5.0, member.node_id, boot)),
             (0, own, CloseSessions((theirs,))),
             (0, theirs, CloseSessions((theirs,))),
@@ -175,10 +175,10 @@ def test_a_client_cannot_act_as_a_member_or_as_another_node() -> None:
             (MemberRegistry.number, own, CreateJoinToken(about, bytes(32), (), 1 << 40, 1)),
             (ClientRoster.number, own, impostor),
         ]:
-            command = encode(LogCommand(machine, session, 1, 0, encode(body)))
+            command = encode(LogCommand(state_machine, session, 1, 0, encode(body)))
             with pytest.raises(UnauthorizedError):
                 await request(COMMIT, encode(CommitRequest([command])))
-        assert theirs in member.log.group.machines.sessions()
+        assert theirs in member.log.group.state_machines.sessions()
 
         internal = {*member.calls._handlers, *member.calls._inline}
         closed = internal - {*member.calls.untrusted_handlers, ENDPOINT, INTERNAL_ENDPOINT}

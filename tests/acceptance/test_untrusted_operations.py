@@ -123,9 +123,9 @@ def test_a_contended_lock_is_handed_over_immediately_but_batched_for_other_clien
         await form_cluster(cluster)
         for number in (1, 2, 3):
             await join_client(cluster, number)
-        machine: Any = cluster[0].sync._machine
-        view, views, clock = machine.view, Counter[str](), cluster[0]._kernel.runtime.clock
-        machine.view = lambda access: views.update([current_client()]) or view(access)
+        state_machine: Any = cluster[0].sync._state_machine
+        view, views, clock = state_machine.view, Counter[str](), cluster[0]._kernel.runtime.clock
+        state_machine.view = lambda access: views.update([current_client()]) or view(access)
 
         async def contend(number: int) -> None:
             for _ in range(25):

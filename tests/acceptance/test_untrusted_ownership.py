@@ -18,15 +18,15 @@ from microos._base.types import registered_id
 from microos._node.node import Node
 from microos._security.access import ADMIN, SIGN_UP, Identity, acting_as
 from microos.auth import _passwords as passwords
-from microos.auth._machine import AuthMachine
 from microos.auth._messages import CreateAccount, StoredAccount
+from microos.auth._state_machine import AuthStateMachine
 from microos.errors import ConflictError, LimitError, RejectedError
-from microos.event._group_machine import GroupMachine, JoinGroup
+from microos.event._group_state_machine import GroupStateMachine, JoinGroup
 from microos.http._endpoint import HttpCaller
 from microos.service import Service
 from microos.settings import AuthSettings
-from microos.task._machine import TaskMachine
 from microos.task._schedules import AdvanceSchedule, ScheduleSpec
+from microos.task._state_machine import TaskStateMachine
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.acceptance.test_untrusted_resources import denied
@@ -177,7 +177,7 @@ def test_signing_users_up_grants_nothing_beyond_the_own_application_scopes(
                 web._features.auth_driver.log.audit_context(), replace(forged, is_user=True)
             )
             with pytest.raises(RejectedError, match=r"invalid account name|unsupported hash"):
-                await web._kernel.log.execute(AuthMachine, command, timeout=5.0)
+                await web._kernel.log.execute(AuthStateMachine, command, timeout=5.0)
         monkeypatch.setattr(limits, "SIGN_UP_ACCOUNTS_MAX", 3)
         with pytest.raises(LimitError):
             await create()
@@ -210,8 +210,8 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         async def groups() -> list[str]:
             return [each.name for each in await member.events.groups()]
 
-        async def submit(machine: Any, command: object) -> Any:
-            return await squatter._kernel.log.execute(machine, command, timeout=5.0)
+        async def submit(state_machine: Any, command: object) -> Any:
+            return await squatter._kernel.log.execute(state_machine, command, timeout=5.0)
 
         def join(group: str) -> JoinGroup:
             return JoinGroup(group, 9, 0, squatter.name, ("**",), 0, "squatter", squatter.id)
@@ -229,12 +229,12 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
 
         monkeypatch.setattr(limits, "CLIENT_GROUPS_MAX", 1)
         monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", 1)
-        await submit(GroupMachine, join("refunds"))
+        await submit(GroupStateMachine, join("refunds"))
         with pytest.raises(LimitError):
-            await submit(GroupMachine, join("invoices"))
+            await submit(GroupStateMachine, join("invoices"))
         spec = ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0)
         for name, verdict in (("squatter.a", "done"), ("squatter.b", "full")):
-            result = await submit(TaskMachine, AdvanceSchedule(name, None, spec, 0.0, 1e11))
+            result = await submit(TaskStateMachine, AdvanceSchedule(name, None, spec, 0.0, 1e11))
             assert result.verdicts == (verdict,)
 
         # The replacement of revoked machines resumes where they stopped.
@@ -250,7 +250,7 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         assert await groups() == ["billing", "refunds"]
         monkeypatch.setattr(limits, "EVENT_GROUPS_MAX", 2)
         wanted = JoinGroup(needed, 9, 0, member.name, ("**",), 0, "accounts")
-        joined = await member._kernel.log.execute(GroupMachine, wanted, timeout=5.0)
+        joined = await member._kernel.log.execute(GroupStateMachine, wanted, timeout=5.0)
         assert joined.has_created
         assert await groups() == ["billing", needed]
 

@@ -18,18 +18,18 @@ from microos._base.codec import encode
 from microos._base.hlc import HybridClock
 from microos._node.node import Node
 from microos._security.access import Actor, Identity, on_behalf_of
-from microos.config._machine import ConfigMachine
 from microos.config._messages import PutDocument
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import LeaseLostError, RejectedError, UnauthorizedError
 from microos.event._chunk import EventFilter
 from microos.event._delivery import DeadLetter
-from microos.event._group_machine import DeleteGroup, GroupMachine, JoinGroup
-from microos.event._machine import EventMachine, PausePublishing, PublishEvents
+from microos.event._group_state_machine import DeleteGroup, GroupStateMachine, JoinGroup
 from microos.event._record import EventRecord
+from microos.event._state_machine import EventStateMachine, PausePublishing, PublishEvents
 from microos.event._transient import RELAY_ENDPOINT, MessageEnvelope
 from microos.service import Service
-from microos.sync._machine import LockMachine
 from microos.sync._messages import AcquireLock
+from microos.sync._state_machine import LockStateMachine
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
@@ -102,13 +102,13 @@ async def grant(member: Node, client: Node, *scopes: str) -> None:
 
 def state_of(client: Node) -> bytes:
     """Return the config, locks and consumer groups that a client holds."""
-    machines = (
-        client.config._machine,
-        client.sync._machine,
-        client.events._parts.consumer_groups.machine,
+    state_machines = (
+        client.config._state_machine,
+        client.sync._state_machine,
+        client.events._parts.consumer_groups.state_machine,
     )
-    plaintexts = client.config._machine.plaintexts.values()
-    return b"".join([*(machine.snapshot() for machine in machines), *plaintexts])
+    plaintexts = client.config._state_machine.plaintexts.values()
+    return b"".join([*(state_machine.snapshot() for state_machine in state_machines), *plaintexts])
 
 
 def test_config_is_readable_and_writable_only_where_the_rules_allow() -> None:
@@ -131,7 +131,7 @@ def test_config_is_readable_and_writable_only_where_the_rules_allow() -> None:
         for node in (member, orders):
             assert node.config.get("shop") == {"password": "swordfish", "limit": 5}
         assert [record.version for record in orders.config.audit("shop")] == [4, 3, 2, 1]
-        assert b"swordfish" not in member.config._machine.snapshot()
+        assert b"swordfish" not in member.config._state_machine.snapshot()
         assert not [
             text for text in (b"payroll", b"hunter2", b"payday") if text in state_of(orders)
         ]
@@ -155,7 +155,9 @@ def test_config_is_readable_and_writable_only_where_the_rules_allow() -> None:
             orders.routes.split("orders", {"2": 1.0}),
             *(
                 orders._kernel.log.execute(
-                    ConfigMachine, PutDocument("default", "stock", b"\0", None, *forged), timeout=5
+                    ConfigStateMachine,
+                    PutDocument("default", "stock", b"\0", None, *forged),
+                    timeout=5,
                 )
                 for forged in ((member.name, now), (f"admin@{orders.name}", now), (orders.name, 1))
             ),
@@ -241,8 +243,10 @@ def test_locks_work_from_views_and_only_where_the_rules_allow() -> None:
             take(intruder.sync.leader("orders.sweep")),
             take(orders.sync.lock("ledger", namespace="staging")),
             take(orders.sync.lock("ledger", namespace="microos")),
-            orders._kernel.log.execute(LockMachine, replace(own, node=member.name), timeout=5.0),
-            orders._kernel.log.execute(LockMachine, replace(own, client_id=""), timeout=5.0),
+            orders._kernel.log.execute(
+                LockStateMachine, replace(own, node=member.name), timeout=5.0
+            ),
+            orders._kernel.log.execute(LockStateMachine, replace(own, client_id=""), timeout=5.0),
         )
         await take(intruder.sync.leader("intruder.sweep"))
 
@@ -338,11 +342,13 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
 
         def publish(client: Node, topic: str, origin: str = "orders") -> Awaitable[Any]:
             record = encode(EventRecord(topic, "", "", 0, origin, b"\0"))
-            return client._kernel.log.execute(EventMachine, PublishEvents((record,)), timeout=5.0)
+            return client._kernel.log.execute(
+                EventStateMachine, PublishEvents((record,)), timeout=5.0
+            )
 
         def join(group: str, topic: str, service: str = "intruder") -> Awaitable[Any]:
             command = JoinGroup(group, 9, 0, intruder.name, (topic,), 0, service, intruder.id)
-            return intruder._kernel.log.execute(GroupMachine, command, timeout=5.0)
+            return intruder._kernel.log.execute(GroupStateMachine, command, timeout=5.0)
 
         policy = member.auth.policy
         await policy.allow("event.*/*.dlq", scope="", priority=3)
@@ -358,7 +364,7 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
             publish(orders, "microos.member.died"),
             orders.events.retry("order.paid"),
             orders.events.retention(seconds=1),
-            orders._kernel.log.execute(EventMachine, PausePublishing(True), timeout=5.0),
+            orders._kernel.log.execute(EventStateMachine, PausePublishing(True), timeout=5.0),
         )
         assert await intruder.events.search("**.dlq") == []
 
@@ -367,7 +373,7 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
         await denied(
             join("shipping", "order.paid"),
             join("shipping", "order.paid", "orders"),
-            intruder._kernel.log.execute(GroupMachine, DeleteGroup("shipping"), timeout=5.0),
+            intruder._kernel.log.execute(GroupStateMachine, DeleteGroup("shipping"), timeout=5.0),
             intruder.events._parts.publish_dead_letter("shipping", DeadLetter(paid, 1, "forged")),
         )
         assert await orders.events.retry("order.paid") == 1

@@ -58,6 +58,6 @@ def test_a_library_verifies_a_token(verify: Callable[[str, dict[str, Any]], Any]
     issuer.now = time.time()
     token = issuer.token(audience=["orders"])
 
-    claims = verify(token, key_set(issuer.machine, issuer.now))
+    claims = verify(token, key_set(issuer.state_machine, issuer.now))
 
     assert claims == part(token.split(".")[1])

@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 
 from microos._security.access import AuditContext
 from microos._security.keyring import Keyring
-from microos.auth._machine import REVOCATION_RETENTION, AuthMachine
 from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount
+from microos.auth._state_machine import REVOCATION_RETENTION, AuthStateMachine
 from microos.auth._tokens import (
     TokenCodec,
     _encode,
@@ -33,7 +33,7 @@ from microos.auth._tokens import (
 )
 from microos.errors import UnauthorizedError
 from microos.http._oauth import AuthorizationServer, OAuthRequest
-from tests.auth.test_machine import Log
+from tests.auth.test_state_machine import Log
 
 ISSUER = "shop:01"
 NOW = 1_700_000_000
@@ -44,16 +44,16 @@ class Issuer:
     """A cluster with an account and a signing key."""
 
     def __init__(self, seed: int = 0) -> None:
-        self.machine = AuthMachine()
+        self.state_machine = AuthStateMachine()
         self.account = StoredAccount("ann", scopes=("read",), version=1)
-        self.machine.accounts["ann"] = self.account
+        self.state_machine.accounts["ann"] = self.account
         self.key = self.add_key(seed)
         self.now = float(NOW)
-        self.tokens = TokenCodec(self.machine, lambda: ISSUER, ["orders"], lambda: self.now)
+        self.tokens = TokenCodec(self.state_machine, lambda: ISSUER, ["orders"], lambda: self.now)
 
     def add_key(self, seed: int) -> SigningKey:
         key = new_key(Random(seed).randbytes, KEYRING, NOW)
-        self.machine.keys[key.id] = key
+        self.state_machine.keys[key.id] = key
         return key
 
     def token(self, **options: Any) -> str:
@@ -179,13 +179,13 @@ def test_a_cached_token_is_invalidated_by_revocation_and_by_key_removal() -> Non
     for each in (token, other):
         issuer.tokens.verify(each)
 
-    issuer.machine.revoked["t1"] = NOW
+    issuer.state_machine.revoked["t1"] = NOW
     issuer.tokens.changed()
 
     with pytest.raises(UnauthorizedError, match="revoked"):
         issuer.tokens.verify(token)
     assert issuer.tokens.verify(other).name == "ann"
-    del issuer.machine.keys[issuer.key.id]
+    del issuer.state_machine.keys[issuer.key.id]
     issuer.tokens.changed()
     with pytest.raises(UnauthorizedError, match="unknown or expired key"):
         issuer.tokens.verify(other)
@@ -197,8 +197,8 @@ def test_signing_is_deterministic() -> None:
 
 def test_a_replaced_key_expires_without_any_further_command() -> None:
     issuer, log = Issuer(), Log()
-    issuer.machine.keys.clear()
-    log.machine = issuer.machine
+    issuer.state_machine.keys.clear()
+    log.state_machine = issuer.state_machine
     successor = new_key(Random(1).randbytes, KEYRING, NOW)
     log.do(AddSigningKey(AuditContext(NOW * 1000, "", ""), issuer.key, ""))
     log.do(AddSigningKey(AuditContext(NOW * 1000, "", ""), successor, issuer.key.id))
@@ -206,11 +206,13 @@ def test_a_replaced_key_expires_without_any_further_command() -> None:
 
     issuer.now += REVOCATION_RETENTION - 1
     assert issuer.tokens.verify(stolen).name == "ann"
-    assert len(key_set(issuer.machine, issuer.now)["keys"]) == 2
+    assert len(key_set(issuer.state_machine, issuer.now)["keys"]) == 2
     issuer.now += 1
     with pytest.raises(UnauthorizedError, match="signing key has expired"):
         issuer.tokens.verify(stolen)
-    assert [key["kid"] for key in key_set(issuer.machine, issuer.now)["keys"]] == [successor.id]
+    assert [key["kid"] for key in key_set(issuer.state_machine, issuer.now)["keys"]] == [
+        successor.id
+    ]
 
 
 def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
@@ -235,7 +237,7 @@ def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
         return found
 
     valid, revoked, expired = issuer.token(), issuer.token(id="t2"), issuer.signed(exp=NOW - 30)
-    issuer.machine.revoked["t2"] = NOW
+    issuer.state_machine.revoked["t2"] = NOW
 
     found = introspection_of(valid)
     assert (found["active"], found["sub"], found["scope"]) == (True, "ann", "read")

@@ -38,7 +38,7 @@ from microos._cluster.membership.driver import CHANGE_INTERVAL, MANY_MEMBERS
 from microos._net.wire import Channel
 from microos._storage.snapshot import encode_snapshot
 from microos._telemetry.span import Span, TraceQuery
-from microos.config._machine import ConfigMachine
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 from microos.event._store import ReadEventsRequest as EventRequest
 from microos.event._transient import ENDPOINT as MESSAGES
@@ -89,7 +89,7 @@ def test_a_member_cannot_close_the_session_of_another_member() -> None:
             leader = next(node._kernel for node in cluster.nodes if node.id == group.leader)
             others = [node._kernel for node in cluster.nodes if node is not cluster[0]]
             faulty = next(other for other in others if other is not leader)
-            sessions = tuple(group.machines.sessions())
+            sessions = tuple(group.state_machines.sessions())
             assert sessions
 
             command = encode(LogCommand(0, 0, 1, 0, encode(ExpireSessions(sessions))))
@@ -115,7 +115,7 @@ def test_a_member_cannot_close_the_session_of_another_member() -> None:
             owner.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, response)
 
             await cluster.sleep(1.0)  # This would be cancelled if the session had been closed.
-            assert {*sessions} <= {*group.machines.sessions()}
+            assert {*sessions} <= {*group.state_machines.sessions()}
             assert responses[0] == KeepAliveResponse(1, (), ())
 
     run_cluster(scenario, nodes=3)
@@ -127,7 +127,7 @@ def test_only_a_voter_can_end_a_healthy_epoch() -> None:
         assert await cluster[0].config.set("orders", 1) == 1
         group = cluster[0]._kernel.log.group
         assert isinstance(group, MemberGroup)
-        voters = group.machines.configuration.voters
+        voters = group.state_machines.configuration.voters
         faulty = next(node for node in cluster.nodes if node.id not in voters)
         with pytest.raises(RejectedError, match="is not a voter"):
             await faulty.restore(await faulty.backup())
@@ -171,14 +171,18 @@ def test_a_follower_rejects_a_snapshot_that_it_cannot_restore(fault: str) -> Non
         follower = next(node for node in cluster.nodes if node is not leader)
         group = follower._kernel.log.group
         assert isinstance(group, MemberGroup)
-        machines, term = group.machines, group.consensus.raft.term
-        configuration = Configuration() if fault == "configuration" else machines.configuration
-        mark = SnapshotMark(Index(machines.applied + 100), term, configuration, machines.time)
-        chunks = [b"x"] if fault == "chunks" else machines.snapshot()
+        state_machines, term = group.state_machines, group.consensus.raft.term
+        configuration = (
+            Configuration() if fault == "configuration" else state_machines.configuration
+        )
+        mark = SnapshotMark(
+            Index(state_machines.applied + 100), term, configuration, state_machines.time
+        )
+        chunks = [b"x"] if fault == "chunks" else state_machines.snapshot()
         if fault == "state":
-            mark = replace(mark, index=machines.applied)
-            invalid = encode((ConfigMachine.number, ConfigMachine.version, b"garbage"))
-            chunks = [*machines.snapshot(without=[ConfigMachine.number]), invalid]
+            mark = replace(mark, index=state_machines.applied)
+            invalid = encode((ConfigStateMachine.number, ConfigStateMachine.version, b"garbage"))
+            chunks = [*state_machines.snapshot(without=[ConfigStateMachine.number]), invalid]
         data = encode_snapshot(mark, chunks)
         offer = SnapshotOffer(7, InstallSnapshot(term, mark), len(data), xxh3(data))
         with pytest.raises(RemoteProtocolError):

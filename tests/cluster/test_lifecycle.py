@@ -20,8 +20,8 @@ from microos._cluster.consensus.sessions.driver import SUBMIT
 from microos._net.diagnostics import ForeignTraffic
 from microos._startup.open import open_in_runtime
 from microos.config._config import ConfigItem
-from microos.config._machine import ConfigMachine
 from microos.config._messages import PutDocument
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import LeaseLostError, LimitError, MicroosError, UnavailableError
 from microos.gossip import members
 from microos.gossip.diagnostics import MemberDied
@@ -578,7 +578,7 @@ def test_a_duplicate_session_command_from_a_member_is_rejected() -> None:
         faulty = cluster[(leader + 1) % 3]._kernel
         session = await faulty.log.session(10.0, timeout=5.0)
         body = encode(PutDocument("default", "name", encode(1)))
-        command = encode(LogCommand(ConfigMachine.number, session.id, 1000, 0, body))
+        command = encode(LogCommand(ConfigStateMachine.number, session.id, 1000, 0, body))
         outcomes: list[str] = []
 
         async def send() -> None:

@@ -23,7 +23,7 @@ from microos._base.codec import encode_in_order
 from microos._base.types import BootId
 from microos._net import wire
 from microos.blocking import Node
-from microos.event._machine import CHUNK_TOPICS
+from microos.event._state_machine import CHUNK_TOPICS
 from microos.settings import RaftSettings
 from microos.testing import eventually
 from tests.compatibility import shop

@@ -18,7 +18,7 @@ from microos._net.wire import Channel
 from microos.db._outbox import _StoredEvent
 from microos.event import GroupInfo
 from microos.monitor import Finding
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 from tests.sim.fuzzer import MessageFuzzer
 from tests.test_decoders import decoders
 
@@ -27,8 +27,12 @@ from tests.test_decoders import decoders
 def message_types() -> dict[str, Any]:
     """Return the structs and enumerations in the package's messages, by name."""
     roots = [kind for _, kind in decoders()]  # This also imports every module.
-    for machine in _subclasses(TypedMachine):
-        roots += [machine._decode_command._type, machine._decode_result._type, machine._empty_state]
+    for state_machine in _subclasses(TypedStateMachine):
+        roots += [
+            state_machine._decode_command._type,
+            state_machine._decode_result._type,
+            state_machine._empty_state,
+        ]
     # Other decoders are created at runtime. Apart from these types, their messages are arrays.
     roots += [Channel, Finding, GroupInfo, _StoredEvent]
     arrays = [each for each in _subclasses(msgspec.Struct) if each.__struct_config__.array_like]

@@ -110,7 +110,7 @@ def test_a_rollback_creates_a_new_version_with_the_same_bytes(edits: list[Any]) 
             except RejectedError:
                 assert edit != "rollback" or argument not in kept
                 continue
-            document = config._machine.get("default", "d")
+            document = config._state_machine.get("default", "d")
             data = b"" if document is None else document.document
             if edit == "rollback":
                 assert data == versions[argument]
@@ -145,7 +145,7 @@ async def test_earlier_versions_are_bounded_in_number_and_bytes(
 
     assert [each.version for each in node.config.history("large")] == [5, 4, 3]
     assert len(node.config.history("small")) >= 3
-    node.config._machine.check()
+    node.config._state_machine.check()
 
 
 async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secret(
@@ -166,7 +166,12 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
     assert config.get("db.password.text") == "hunter2"
     assert config.read("db.password.text", secrets="masked").value == "(secret)"
     assert config.history("db")[0].value == {"user": "ann", "password": "(secret)"}
-    seen = [config.audit(), config.history("db"), config.sources("db"), [*config._machine.audit]]
+    seen = [
+        config.audit(),
+        config.history("db"),
+        config.sources("db"),
+        [*config._state_machine.audit],
+    ]
     for operation, arguments in (
         ("config.get", {"path": "db", "sealed": False}),
         ("config.get", {"path": "db.password.text", "sealed": True}),
@@ -176,7 +181,7 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
     ):
         seen.append(await invoke(node, operation, **dict[str, Any](arguments)))
     assert "hunter2" not in repr(seen)
-    assert b"hunter2" not in config._machine.snapshot()
+    assert b"hunter2" not in config._state_machine.snapshot()
     assert b"hunter2" not in msgspec.msgpack.encode(config.read("db", secrets="encrypted"))
     with pytest.raises(RejectedError, match="would store as plaintext"):
         await config.value("db", dict[str, Any]).update(lambda value: value)

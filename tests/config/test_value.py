@@ -23,8 +23,8 @@ from microos._security.access import Authorizer
 from microos._security.keyring import Keyring
 from microos.config._config import Config, ConfigItem
 from microos.config._edits import ConfigEdits
-from microos.config._machine import ConfigMachine
 from microos.config._resolver import ConfigResolver
+from microos.config._state_machine import ConfigStateMachine
 from microos.config._value import DeclaredValues
 from microos.errors import RejectedError
 from microos.raft.entry import CommandStamp
@@ -62,7 +62,7 @@ class OneNode:
         self._index = 0
         # This object stands in for every part of the kernel.
         self.members = self.calls = self.telemetry = self.tasks = self
-        self.machines = self.log = self.shutdown = self.local = self
+        self.state_machines = self.log = self.shutdown = self.local = self
         self.reencryption = SimpleNamespace(register=lambda task: None)
         kernel = cast(Kernel, self)
         resolver = ConfigResolver(kernel, "a", ())
@@ -70,8 +70,8 @@ class OneNode:
         self.config = Config(kernel, resolver, values)
         self._features = SimpleNamespace(config_edits=ConfigEdits(kernel, resolver, values))
 
-    def register(self, machine: ConfigMachine, on_event: Any) -> None:
-        self._machine = machine
+    def register(self, state_machine: ConfigStateMachine, on_event: Any) -> None:
+        self._state_machine = state_machine
 
     def add_queues(self, queues: Any) -> None: ...
     def add_handover(self, name: str, backlog: Any) -> None: ...
@@ -84,11 +84,11 @@ class OneNode:
     execute = ReplicatedLog.execute
 
     async def submit(
-        self, machine: int, command: bytes, *, timeout: float, **options: Any
+        self, state_machine: int, command: bytes, *, timeout: float, **options: Any
     ) -> bytes:
         self._index += 1
         stamp = CommandStamp(1, Index(self._index), Term(1), 0)
-        return self._machine.apply(SessionId(1), command, stamp).result
+        return self._state_machine.apply(SessionId(1), command, stamp).result
 
 
 @pytest.mark.parametrize(

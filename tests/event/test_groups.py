@@ -16,18 +16,18 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
-from microos.event._group_machine import (
+from microos.event._group_state_machine import (
     Command,
     CommitOffsets,
     GroupCommandApplied,
-    GroupMachine,
+    GroupStateMachine,
     JoinGroup,
     LeaveGroup,
     PartitionProgress,
 )
 from microos.event._record import PARTITIONS, StoredEvent, key_hash
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandRejected
+from microos.raft.state_machine import CommandRejected
 
 GROUP = "g"
 EVENTS = 300
@@ -60,10 +60,10 @@ class Member:
 
     def step(self) -> None:
         """Do everything that is due, as `event/_subscriber.py` does it."""
-        sim, core, machine = self.sim, self.core, self.sim.machine
+        sim, core, state_machine = self.sim, self.core, self.sim.state_machine
         if not self.is_alive:
             return
-        owned = machine.owned(GROUP, (self.session, 1))
+        owned = state_machine.owned(GROUP, (self.session, 1))
         for number, partition in owned.items():
             if number not in core.partitions and not self.is_leaving:
                 core.assign(partition.progress, len(sim.events))
@@ -123,7 +123,7 @@ class Member:
         for session, position in [*sim.running]:
             if session == self.session:
                 del sim.running[session, position]
-        sim.after(0.5, lambda: sim.machine.on_sessions_ended((self.session,), STAMP))
+        sim.after(0.5, lambda: sim.state_machine.on_sessions_ended((self.session,), STAMP))
         sim.after(0.2, sim.join)
 
 
@@ -135,7 +135,7 @@ class Simulation:
         self.attempts = attempts
         self.ordered = ordered
         self.now = 0.0
-        self.machine = GroupMachine()
+        self.state_machine = GroupStateMachine()
         self.events: list[StoredEvent] = []
         self.handlers: dict[int, Handler] = {}
         self.handled: Counter[int] = Counter()
@@ -154,8 +154,8 @@ class Simulation:
         heappush(self._heap, (self.now + delay, self._number, action))
 
     def commit(self, member: Member, command: Command) -> None:
-        self.machine.apply(member.session, encode(command), STAMP)
-        self.machine.check()
+        self.state_machine.apply(member.session, encode(command), STAMP)
+        self.state_machine.check()
 
     def join(self) -> None:
         self.members.append(Member(self, len(self.members) + 1))
@@ -328,11 +328,13 @@ def test_full_partition_misses_no_events_while_others_are_read() -> None:
 
 
 def test_consumer_with_different_topics_can_only_join_an_empty_group() -> None:
-    machine = GroupMachine()
+    state_machine = GroupStateMachine()
 
     def join(session: int, *patterns: str) -> GroupCommandApplied | CommandRejected:
         command = encode(JoinGroup(GROUP, 1, 0, patterns=patterns))
-        return GroupMachine.decode_result(machine.apply(SessionId(session), command, STAMP).result)
+        return GroupStateMachine.decode_result(
+            state_machine.apply(SessionId(session), command, STAMP).result
+        )
 
     assert join(1, "order.placed", "order.paid") == GroupCommandApplied(has_created=True)
     assert join(2, "order.paid", "order.placed") == GroupCommandApplied()
@@ -342,5 +344,5 @@ def test_consumer_with_different_topics_can_only_join_an_empty_group() -> None:
         "'g' is already subscribed to different topics: order.paid, order.placed"
         in rejected.message
     )
-    machine.on_sessions_ended((SessionId(1), SessionId(2)), STAMP)
+    state_machine.on_sessions_ended((SessionId(1), SessionId(2)), STAMP)
     assert join(3, "order.placed") == GroupCommandApplied()

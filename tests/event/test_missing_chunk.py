@@ -6,7 +6,7 @@ import pytest
 
 from microos.event._chunk import EventChunk
 from microos.event._log import EventLog
-from microos.event._machine import ClosedChunk
+from microos.event._state_machine import ClosedChunk
 from microos.service._service import Service
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster

@@ -10,7 +10,7 @@ import trio
 
 from microos._base import limits
 from microos.errors import NoQuorumError
-from microos.event import _machine as machine
+from microos.event import _state_machine as event_state_machine
 from microos.settings import Settings
 from microos.settings._settings import tune
 from tests.log_events import logged_fields
@@ -29,7 +29,7 @@ DIRECTORIES = pytest.mark.parametrize("disk", [{}, {"data_dir": None}], ids=["di
 
 @pytest.fixture(autouse=True)
 def one_chunk_per_event(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "CHUNK_BYTES", 1)
+    monkeypatch.setattr(event_state_machine, "CHUNK_BYTES", 1)
 
 
 async def start(cluster: Cluster, numbers: Iterable[int], **changes: Any) -> None:

@@ -402,7 +402,7 @@ async def test_group_handles_events_after_a_consumer_has_crashed() -> None:
             env={**os.environ, **environment},
             check=False,
         )
-        groups = member.events._parts.consumer_groups.machine.groups
+        groups = member.events._parts.consumer_groups.state_machine.groups
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run)  # The nursery waits for this process to exit.

@@ -32,7 +32,7 @@ def test_consumer_takes_over_partitions_after_its_store_has_failed() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        groups = cluster[0].events._parts.consumer_groups.machine.groups
+        groups = cluster[0].events._parts.consumer_groups.state_machine.groups
         await cluster.wait_until(lambda: [len(g.consumers) for g in groups.values()] == [3], 30.0)
         store, failures = cluster[0].events._store, [1, 2, 3]
         end = store.end
@@ -212,7 +212,7 @@ def test_group_accepts_only_consumers_with_the_same_topics() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        groups = cluster[0].events._parts.consumer_groups.machine.groups
+        groups = cluster[0].events._parts.consumer_groups.state_machine.groups
         await cluster.wait_until(lambda: bool(groups), 30.0)
         (topic,) = groups["orders"].patterns
         await cluster[0].events.topic(topic, int).publish_many(range(50))
@@ -229,7 +229,7 @@ def test_group_accepts_only_consumers_with_the_same_topics() -> None:
         await cluster.wait_until(lambda: len(handled) == 100, 60.0)
 
     def patterns(events: Events) -> tuple[str, ...]:
-        return events._parts.consumer_groups.machine.groups["orders"].patterns
+        return events._parts.consumer_groups.state_machine.groups["orders"].patterns
 
     run_cluster(scenario, 2, services=lambda number: [services[number]])
 

@@ -38,9 +38,9 @@ from microos.errors import (
 from microos.kv._bucket import Bucket
 from microos.kv._buckets import Buckets
 from microos.kv._driver import StoreDriver
-from microos.kv._durable_machine import DurableNames
+from microos.kv._durable_state_machine import DurableNames
 from microos.kv._kv import Kv
-from microos.kv._losses import DataLossMachine
+from microos.kv._losses import DataLossStateMachine
 from microos.ring.core import RingChanged, StoreCore
 from microos.ring.version_clock import STAMP_MAX
 from microos.settings import KvSettings
@@ -116,7 +116,7 @@ class Local:
         durable = cast(Any, SimpleNamespace(declared=DurableNames()))
         near_cache = cast(Any, SimpleNamespace(is_enabled=False))
         buckets = Buckets(cast(Kernel, kernel), cast(StoreDriver, self), durable, near_cache, 5.0)
-        return Kv(cast(Kernel, kernel), buckets, DataLossMachine())
+        return Kv(cast(Kernel, kernel), buckets, DataLossStateMachine())
 
     def bucket(self, type: Any = Any, name: str = "things", **options: Any) -> Bucket[Any]:
         return self.kv().bucket(name, type, **options)

@@ -15,13 +15,13 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.kv._bucket import Bucket
-from microos.kv._durable_machine import (
+from microos.kv._durable_state_machine import (
     CONTENDED_FOR,
     Command,
     DurableConflict,
     DurableCounted,
     DurableIncrement,
-    DurableMachine,
+    DurableStateMachine,
     DurableWrite,
 )
 from microos.raft.entry import CommandStamp
@@ -143,7 +143,7 @@ def test_nodes_without_a_log_never_receive_the_data_and_fail_over() -> None:
             "n3",
         }
         for node in (cluster[5], cluster[4]):
-            assert len(node.kv._durable.machine) == 0
+            assert len(node.kv._durable.state_machine) == 0
             assert await node.kv.buckets() == ["notes"]
         with pytest.raises(microos.UnavailableError, match="doesn't store durable buckets"):
             await cluster[5].backup()
@@ -260,12 +260,12 @@ def test_a_busy_counter_starves_no_update() -> None:
 
 
 def test_a_key_stays_contended_across_a_snapshot_but_not_forever() -> None:
-    machine = DurableMachine()
+    state_machine = DurableStateMachine()
     indexes = iter(range(1, 10))
 
     def execute(command: Command, milliseconds: int = 0) -> object:
         stamp = CommandStamp(1, Index(next(indexes)), Term(1), 1000 * milliseconds)
-        return machine.execute(command, SessionId(1), stamp, [])
+        return state_machine.execute(command, SessionId(1), stamp, [])
 
     name = name_of("stock", b"sold")
     increment = DurableIncrement(name, 1, 0, keeps_expiry=True)
@@ -274,7 +274,7 @@ def test_a_key_stays_contended_across_a_snapshot_but_not_forever() -> None:
     assert isinstance(execute(outdated), DurableConflict)
 
     # A replica that forgot the conflict would apply an increment that the others turn away.
-    machine.restore(machine.snapshot())
+    state_machine.restore(state_machine.snapshot())
     assert execute(increment, CONTENDED_FOR - 1) == DurableCounted(None)
     assert execute(increment, CONTENDED_FOR) == DurableCounted(2)
 
@@ -338,7 +338,7 @@ def test_a_client_receives_no_total_of_another_nodes_increment() -> None:
         group = (await start_client(cluster, 3))._kernel.log.group
 
         assert group is not None
-        assert total.to_bytes(8) not in b"".join(group.machines.snapshot())
+        assert total.to_bytes(8) not in b"".join(group.state_machines.snapshot())
 
     run_cluster(scenario, 4, first=3)
 

@@ -15,7 +15,7 @@ from microos.errors import ConflictError, RejectedError
 from microos.gossip.members import GossipMember, MemberState
 from microos.kv._buckets import Buckets
 from microos.kv._kv import Kv
-from microos.raft.machine import CommandRejected
+from microos.raft.state_machine import CommandRejected
 from microos.ring.epochs import (
     DecommissionOwners,
     ProposeRingEpoch,
@@ -71,9 +71,9 @@ class FakeKernel:
     execute = ReplicatedLog.execute
 
     async def submit(
-        self, machine: int, command: bytes, *, timeout: float, **options: Any
+        self, state_machine: int, command: bytes, *, timeout: float, **options: Any
     ) -> bytes:
-        self.submitted.append((machine, decode_command(command), timeout))
+        self.submitted.append((state_machine, decode_command(command), timeout))
         return encode(self.result)
 
 
@@ -93,8 +93,8 @@ async def test_all_processes_of_a_dead_node_are_force_removed(name: str) -> None
 
     count = await kv_on(kernel).force_remove(name, timeout=2.0)
 
-    [(machine, command, timeout)] = kernel.submitted
-    assert (machine, count, timeout) == (NUMBER, 1, 2.0)
+    [(state_machine, command, timeout)] = kernel.submitted
+    assert (state_machine, count, timeout) == (NUMBER, 1, 2.0)
     assert isinstance(command, DecommissionOwners)
     assert sorted(command.owners) == [ReplicaOwner(C, BootId(1)), ReplicaOwner(C, BootId(2))]
 

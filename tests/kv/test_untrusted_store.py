@@ -18,7 +18,7 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode, encode_in_order
 from microos._cluster.calls.store_connection import RequestOutcome
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._execution.scheduler import Waiter
 from microos._node.node import Node
 from microos._security.access import Actor, on_behalf_of
@@ -34,9 +34,9 @@ from microos.errors import (
 )
 from microos.kv import Bucket
 from microos.kv._cache import CacheLookup
-from microos.kv._durable_machine import DurableMachine, DurableTick
+from microos.kv._durable_state_machine import DurableStateMachine, DurableTick
 from microos.kv._gateway_channel import ENDPOINTS
-from microos.kv._losses import DataLoss, DataLossMachine
+from microos.kv._losses import DataLoss, DataLossStateMachine
 from microos.ring.core import RingRequestFailed, RingResponseReceived, SendRingRequest
 from microos.ring.entry import NO_VERSION, RENEWED, name_of, pack_entry, version_bytes
 from microos.ring.epochs import DecommissionOwners
@@ -184,10 +184,10 @@ def test_the_owner_decides_about_every_operation(durable: bool) -> None:
             "w",
         ]
         execute: Any = partial(client._kernel.log.execute, timeout=5.0)
-        assert not await is_allowed(execute(DurableMachine, DurableTick(0)))
-        assert not await is_allowed(execute(DataLossMachine, DataLoss(1.0, 1, 1, 1)))
+        assert not await is_allowed(execute(DurableStateMachine, DurableTick(0)))
+        assert not await is_allowed(execute(DataLossStateMachine, DataLoss(1.0, 1, 1, 1)))
         owners = (member._kernel.ring.owner,)
-        assert not await is_allowed(execute(OwnershipMachine, DecommissionOwners(owners)))
+        assert not await is_allowed(execute(OwnershipStateMachine, DecommissionOwners(owners)))
 
     run(scenario)
 

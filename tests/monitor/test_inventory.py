@@ -14,7 +14,7 @@ from microos.errors import RejectedError, UnauthorizedError
 from microos.monitor._inventory import (
     RESTART_GRACE,
     ExpectedService,
-    InventoryMachine,
+    InventoryStateMachine,
     UpdateInventory,
 )
 from microos.service import Service
@@ -109,15 +109,15 @@ def test_recycling_is_silent_and_a_loss_without_a_quorum_is_not() -> None:
         await start_client(cluster, PAYMENTS)
         await cluster.sleep(SETTLE)
         survivor = cluster.leader()
-        machines = cluster[survivor]._kernel.log.group.machines  # type: ignore[union-attr]
-        written = machines.changed_at[InventoryMachine.number]
+        state_machines = cluster[survivor]._kernel.log.group.state_machines  # type: ignore[union-attr]
+        written = state_machines.changed_at[InventoryStateMachine.number]
         for _ in range(3):
             await cluster.stop(PAYMENTS)
             await cluster.sleep(3.0)
             assert await findings(cluster, 0, "service_down") == []
             await start_client(cluster, PAYMENTS)
             await cluster.sleep(3.0)
-        assert machines.changed_at[InventoryMachine.number] == written
+        assert state_machines.changed_at[InventoryStateMachine.number] == written
 
         others = [number for number in range(3) if number != survivor]
         for number in others:
@@ -199,24 +199,24 @@ def test_an_untrusted_client_cannot_fill_or_edit_the_inventory() -> None:
         with pytest.raises(UnauthorizedError):
             await client.monitor.forget_service("payments")
         with pytest.raises(UnauthorizedError):
-            await client._kernel.log.execute(InventoryMachine, UpdateInventory(), timeout=5.0)
+            await client._kernel.log.execute(InventoryStateMachine, UpdateInventory(), timeout=5.0)
 
     run_cluster(scenario, 4, settings=SETTINGS, services=services, first=0)
 
 
 def test_throwaway_names_displace_each_other() -> None:
-    machine = InventoryMachine()
+    state_machine = InventoryStateMachine()
 
     def run(name: str, seconds: float) -> None:
         command = UpdateInventory((ExpectedService(name, "", 1.0),), (), ((name, seconds, ""),))
-        machine.execute(command, *[None] * 2, [])  # type: ignore[arg-type, call-arg]
+        state_machine.execute(command, *[None] * 2, [])  # type: ignore[arg-type, call-arg]
 
     run("payments", 3600.0)
     for number in range(limits.INVENTORY_SERVICES_MAX + 10):
         run(f"test-{number}", 5.0)
 
-    assert len(machine.services) == limits.INVENTORY_SERVICES_MAX
-    assert "payments" in machine.services
+    assert len(state_machine.services) == limits.INVENTORY_SERVICES_MAX
+    assert "payments" in state_machine.services
 
 
 async def run_operation(cluster: Cluster, name: str, **arguments: str) -> None:

@@ -153,7 +153,7 @@ class Member:
         self.memory_disk = DurableState()
         self.writing: deque[PersistBatch] = deque()
         self.applying: deque[RaftEntry] = deque()
-        self.machine: list[bytes] = []
+        self.state_machine: list[bytes] = []
         self.reads: list[ReadReady] = []
         self.dropped: list[int] = []
         self.diagnostics: list[RaftDiagnostic] = []
@@ -232,7 +232,7 @@ class Network:
             random=self.random,
             now=self.now,
         )
-        member.machine = list(self.snapshots[mark.index, mark.term]) if mark else []
+        member.state_machine = list(self.snapshots[mark.index, mark.term]) if mark else []
         self.turn(member)
 
     def crash(self, name: str, *, written: int = 0) -> None:
@@ -279,7 +279,7 @@ class Network:
         if persist.snapshot is not None:
             member.applying.clear()
             mark = persist.snapshot
-            member.machine = list(self.snapshots[mark.index, mark.term])
+            member.state_machine = list(self.snapshots[mark.index, mark.term])
         member.core.receive(BatchPersisted(persist.token), member.id, self.now)
         self.turn(member)
         return True
@@ -290,7 +290,7 @@ class Network:
             return False
         entry = member.applying.popleft()
         if entry.kind == EntryKind.COMMAND:
-            member.machine.append(entry.data)
+            member.state_machine.append(entry.data)
         member.core.receive(EntriesApplied(entry.index), member.id, self.now)
         self.turn(member)
         return True
@@ -406,7 +406,7 @@ class Network:
         applied, *_ = log.configurations(index)
         mark = SnapshotMark(index, term, applied, time)
         first = Index(max(1, mark.index + 1 - trailing))
-        self.snapshots[mark.index, mark.term] = list(member.machine)
+        self.snapshots[mark.index, mark.term] = list(member.state_machine)
         member.memory_disk.mark = mark
         member.memory_disk.entries = [e for e in member.memory_disk.entries if e.index >= first]
         member.core.compact(mark, first)

@@ -10,7 +10,7 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos.errors import RemoteProtocolError
-from microos.raft.composite import ApplyResult, CompositeMachine, MachineRestored
+from microos.raft.composite import ApplyResult, CompositeStateMachine, StateMachineRestored
 from microos.raft.entry import (
     CommandStamp,
     Configuration,
@@ -19,7 +19,6 @@ from microos.raft.entry import (
     RaftEntry,
     SnapshotMark,
 )
-from microos.raft.machine import AdmissionChange, CommandOutcome, CommandRejected
 from microos.raft.sessions import (
     CloseSessions,
     EndSessionsResult,
@@ -29,6 +28,7 @@ from microos.raft.sessions import (
     SessionOpened,
     decode_system_result,
 )
+from microos.raft.state_machine import AdmissionChange, CommandOutcome, CommandRejected
 
 _decode: Decoder[list[tuple[int, bytes]]] = Decoder(list[tuple[int, bytes]])
 NODE = NodeId("n1")
@@ -63,32 +63,32 @@ class Notebook:
         self.lines = _decode(data) if data else []
 
     def check(self) -> None:
-        """Do nothing; this machine has no invariants."""
+        """Do nothing; this state machine has no invariants."""
 
 
 class Log:
-    """Applies entries to the machines at consecutive indexes."""
+    """Applies entries to the state machines at consecutive indexes."""
 
-    def __init__(self, *machines: Notebook) -> None:
-        self.notebooks = machines
-        self.machines = CompositeMachine(1, machines)
+    def __init__(self, *state_machines: Notebook) -> None:
+        self.notebooks = state_machines
+        self.state_machines = CompositeStateMachine(1, state_machines)
 
     def entry(
         self, data: bytes, *, time: int = 0, kind: EntryKind = EntryKind.COMMAND
     ) -> ApplyResult:
-        index = Index(self.machines.applied + 1)
-        time = max(time, self.machines.time)
-        done = self.machines.apply(RaftEntry(Term(1), index, time, kind, data))
-        self.machines.check()
+        index = Index(self.state_machines.applied + 1)
+        time = max(time, self.state_machines.time)
+        done = self.state_machines.apply(RaftEntry(Term(1), index, time, kind, data))
+        self.state_machines.check()
         return done
 
     def command(
-        self, session: int, sequence: int, body: bytes, *, machine: int = 7, time: int = 0
+        self, session: int, sequence: int, body: bytes, *, state_machine: int = 7, time: int = 0
     ) -> ApplyResult:
-        return self.entry(encode(LogCommand(machine, session, sequence, 0, body)), time=time)
+        return self.entry(encode(LogCommand(state_machine, session, sequence, 0, body)), time=time)
 
     def open(self, boot: int = 1) -> SessionId:
-        done = self.command(0, 0, encode(OpenSession(5.0, NODE, BootId(boot))), machine=0)
+        done = self.command(0, 0, encode(OpenSession(5.0, NODE, BootId(boot))), state_machine=0)
         assert done.result is not None
         result = decode_system_result(done.result)
         assert isinstance(result, OpenSessionResult)
@@ -112,14 +112,14 @@ def test_a_command_sent_twice_is_applied_once() -> None:
     assert first.result == second.result == encode(1)
     assert (first.events, second.events) == (((7, ("line", b"x")),), ())
     assert log.notebooks[0].lines == [(session, b"x")]
-    assert log.machines.cached_result(session, 1) == encode(1)
+    assert log.state_machines.cached_result(session, 1) == encode(1)
 
 
 def test_an_entry_with_an_earlier_time_does_not_turn_the_clock_back() -> None:
-    machines = CompositeMachine(1, ())
+    state_machines = CompositeStateMachine(1, ())
     for index, time in enumerate([50, 20, 60], 1):
-        machines.apply(RaftEntry(Term(1), Index(index), time, EntryKind.EMPTY, b""))
-        assert machines.time == max(50, time)
+        state_machines.apply(RaftEntry(Term(1), Index(index), time, EntryKind.EMPTY, b""))
+        assert state_machines.time == max(50, time)
 
 
 def test_a_command_without_a_valid_session_is_rejected() -> None:
@@ -127,32 +127,32 @@ def test_a_command_without_a_valid_session_is_rejected() -> None:
 
     assert rejection(log.command(0, 1, b"x")) == "bad_request"
     assert (
-        rejection(log.command(0, 1, encode(CloseSessions((SessionId(1),))), machine=0))
+        rejection(log.command(0, 1, encode(CloseSessions((SessionId(1),))), state_machine=0))
         == "bad_request"
     )
     assert rejection(log.command(4711, 1, b"x")) == "session_expired"
     assert log.notebooks[0].lines == []
 
 
-def test_a_command_for_an_unknown_machine_is_rejected_and_the_rejection_is_cached() -> None:
+def test_a_command_for_an_unknown_state_machine_is_rejected_and_the_rejection_is_cached() -> None:
     log = Log(Notebook())
     session = log.open()
 
-    first = log.command(session, 1, b"x", machine=99)
+    first = log.command(session, 1, b"x", state_machine=99)
 
     assert rejection(first) == "unknown_machine"
-    assert log.command(session, 1, b"x", machine=7).result == first.result
+    assert log.command(session, 1, b"x", state_machine=7).result == first.result
 
 
-def test_the_end_of_a_session_reaches_every_machine_in_order_at_one_index() -> None:
+def test_the_end_of_a_session_reaches_every_state_machine_in_order_at_one_index() -> None:
     log = Log(Notebook(9), Notebook(3))
     session = log.open()
 
-    done = log.command(0, 1, encode(ExpireSessions((session,))), machine=0)
+    done = log.command(0, 1, encode(ExpireSessions((session,))), state_machine=0)
 
     assert done.result == encode(EndSessionsResult((session,)))
     assert [number for number, _ in done.events] == [0, 3, 9]
-    assert log.machines.sessions() == {}
+    assert log.state_machines.sessions() == {}
     assert rejection(log.command(session, 1, b"x")) == "session_expired"
 
 
@@ -167,10 +167,10 @@ def test_the_sessions_of_a_revoked_node_end_with_the_command_that_revokes_it() -
     first, second = log.open(), log.open(boot=2)
 
     log.command(first, 1, b"another")
-    assert [*log.machines.sessions()] == [first, second]
+    assert [*log.state_machines.sessions()] == [first, second]
     assert log.command(first, 2, NODE.encode()).result == encode(2)
 
-    assert log.machines.sessions() == {}
+    assert log.state_machines.sessions() == {}
     assert rejection(log.command(second, 1, b"late")) == "session_expired"
 
 
@@ -178,10 +178,10 @@ def test_a_session_can_close_itself() -> None:
     log = Log(Notebook())
     session = log.open()
 
-    done = log.command(session, 1, encode(CloseSessions((session,))), machine=0)
+    done = log.command(session, 1, encode(CloseSessions((session,))), state_machine=0)
 
     assert done.result == encode(EndSessionsResult((session,)))
-    assert log.machines.sessions() == {}
+    assert log.state_machines.sessions() == {}
 
 
 def test_a_configuration_entry_is_kept_for_the_snapshot() -> None:
@@ -191,51 +191,54 @@ def test_a_configuration_entry_is_kept_for_the_snapshot() -> None:
     done = log.entry(encode(configuration), kind=EntryKind.CONFIGURATION)
 
     assert done.result is None
-    assert log.machines.configuration == configuration
+    assert log.state_machines.configuration == configuration
 
 
 def test_opening_a_session_emits_an_event_and_lists_the_session() -> None:
     log = Log()
 
-    done = log.command(0, 12, encode(OpenSession(5.0, NODE, BootId(3))), machine=0)
+    done = log.command(0, 12, encode(OpenSession(5.0, NODE, BootId(3))), state_machine=0)
 
     ((number, event),) = done.events
     assert number == 0
     assert isinstance(event, SessionOpened)
     assert done.session == 0
     assert done.sequence == 12
-    assert log.machines.sessions()[SessionId(pack_position(1, 1))] == event.info
+    assert log.state_machines.sessions()[SessionId(pack_position(1, 1))] == event.info
 
 
 def test_a_snapshot_of_several_chunks_restores_the_state() -> None:
     log = Log(Notebook(3), Notebook(9))
     session = log.open()
     for sequence in range(1, 6):
-        log.command(session, sequence, bytes(50_000), machine=3)
+        log.command(session, sequence, bytes(50_000), state_machine=3)
 
-    chunks = log.machines.snapshot()
+    chunks = log.state_machines.snapshot()
     copy = Log(Notebook(3), Notebook(9))
     copy.notebooks[1].lines.append((1, b"to be forgotten"))
-    copy.machines.restore(chunks)
+    copy.state_machines.restore(chunks)
 
     assert len(chunks) > 4
     assert max(map(len, chunks)) <= limits.SNAPSHOT_CHUNK
-    assert copy.machines.digest() == log.machines.digest()
-    assert copy.machines.snapshot() == chunks
-    assert copy.machines.restored()[1] == (3, MachineRestored(log.machines.applied))
-    assert copy.command(session, 5, b"again", machine=3).result == encode(5)
+    assert copy.state_machines.digest() == log.state_machines.digest()
+    assert copy.state_machines.snapshot() == chunks
+    assert copy.state_machines.restored()[1] == (
+        3,
+        StateMachineRestored(log.state_machines.applied),
+    )
+    assert copy.command(session, 5, b"again", state_machine=3).result == encode(5)
 
 
 def test_a_new_cluster_starts_with_the_empty_state_at_its_first_snapshot() -> None:
-    machines, other = CompositeMachine(1, []), CompositeMachine(1, [])
+    state_machines, other = CompositeStateMachine(1, []), CompositeStateMachine(1, [])
     mark = SnapshotMark(Index(1), Term(1), Configuration(voters=(NODE,)))
 
-    machines.begin(mark)
-    other.restore(machines.snapshot())
+    state_machines.begin(mark)
+    other.restore(state_machines.snapshot())
 
     assert other.applied == 1
     assert other.configuration.voters == (NODE,)
-    assert other.digest() == machines.digest()
+    assert other.digest() == state_machines.digest()
 
 
 @pytest.mark.parametrize(
@@ -250,7 +253,7 @@ def test_a_new_cluster_starts_with_the_empty_state_at_its_first_snapshot() -> No
 )
 def test_an_invalid_snapshot_raises_a_protocol_error(chunks: list[bytes]) -> None:
     with pytest.raises(RemoteProtocolError):
-        CompositeMachine(1, [Notebook()]).restore(chunks)
+        CompositeStateMachine(1, [Notebook()]).restore(chunks)
 
 
 _bodies = st.one_of(
@@ -282,10 +285,10 @@ def test_a_member_restored_from_a_snapshot_equals_one_that_applied_the_whole_log
     whole.open()
     for n, body in enumerate(data):
         if n == cut:
-            late.machines.restore(whole.machines.snapshot())
+            late.state_machines.restore(whole.state_machines.snapshot())
         done = whole.entry(body)
         if n >= cut:
             assert late.entry(body) == done
     if cut < len(data):
-        assert late.machines.digest() == whole.machines.digest()
-        assert late.machines.snapshot() == whole.machines.snapshot()
+        assert late.state_machines.digest() == whole.state_machines.digest()
+        assert late.state_machines.snapshot() == whole.state_machines.snapshot()

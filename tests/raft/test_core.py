@@ -194,7 +194,7 @@ def test_a_leader_that_reaches_one_node_does_not_block_the_election() -> None:
     assert network.leader is not None
     network.propose(network.leader.id, b"x")
     network.advance(E)
-    assert network.leader.machine == [b"x"]
+    assert network.leader.state_machine == [b"x"]
 
 
 def test_a_removed_member_does_not_disrupt_the_group() -> None:
@@ -474,7 +474,7 @@ def test_replication_recovers_after_a_full_window_of_lost_messages() -> None:
 
     network.advance(0.4 * E)
 
-    assert network["b"].machine == [b"0", b"1", b"2", b"3"]
+    assert network["b"].state_machine == [b"0", b"1", b"2", b"3"]
 
 
 def test_proposals_of_one_turn_are_batched_into_one_message_per_follower() -> None:
@@ -517,7 +517,7 @@ def test_a_commit_does_not_delay_the_probe_of_a_follower_whose_link_was_broken()
     network.propose("a", b"y")
     network.settle()
 
-    assert network["c"].machine == [b"x", b"y"]
+    assert network["c"].state_machine == [b"x", b"y"]
 
 
 def test_the_commit_index_of_a_heartbeat_is_at_most_the_acknowledged_index() -> None:
@@ -550,11 +550,11 @@ def test_a_single_voter_applies_only_durable_entries() -> None:
 
     network.propose("a", b"x")
     network.settle()
-    assert network["a"].machine == []
+    assert network["a"].state_machine == []
     network["a"].slow = False
     network.settle()
 
-    assert network["a"].machine == [b"x"]
+    assert network["a"].state_machine == [b"x"]
 
 
 def test_an_acknowledgement_waits_for_every_write_before_it() -> None:
@@ -636,7 +636,7 @@ def test_the_bytes_being_applied_are_limited() -> None:
 
     assert len(member.applying) == 1
     network.settle()
-    assert len(member.machine) == 4
+    assert len(member.state_machine) == 4
 
 
 @pytest.mark.parametrize("alone", [True, False])
@@ -777,7 +777,7 @@ def test_a_proposal_is_forwarded_only_once() -> None:
 
     assert network.propose("b", b"x") == ProposalForwarded(node("a"))
     network.settle()
-    assert network["c"].machine == [b"x"]
+    assert network["c"].state_machine == [b"x"]
     network["c"].core.receive(ProposeRequest(Term(1), (b"y",)), node("b"), network.now)
 
     assert network["c"].core.take().messages == []

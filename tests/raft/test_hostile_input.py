@@ -138,7 +138,7 @@ def test_bogus_messages_from_a_learner_or_a_stranger_break_no_invariant(
     network.propose(leader.id, b"honest")
     network.advance(E)
     # A learner that acknowledged too much isn't sent these entries again.
-    assert all(network[name].machine[-1:] == [b"honest"] for name in "abc")
+    assert all(network[name].state_machine[-1:] == [b"honest"] for name in "abc")
 
 
 def test_the_group_elects_and_commits_after_a_message_with_the_highest_term() -> None:
@@ -152,7 +152,7 @@ def test_the_group_elects_and_commits_after_a_message_with_the_highest_term() ->
     assert network.leader is not None
     network.propose(network.leader.id, b"honest")
     network.advance(E)
-    assert all(member.machine == [b"honest"] for member in network.running())
+    assert all(member.state_machine == [b"honest"] for member in network.running())
 
 
 def test_a_flood_of_rising_terms_does_not_isolate_one_member_from_the_others() -> None:
@@ -167,7 +167,7 @@ def test_a_flood_of_rising_terms_does_not_isolate_one_member_from_the_others() -
     assert network.leader is not None
     network.propose(network.leader.id, b"honest")
     network.advance(E)
-    assert all(network[name].machine == [b"honest"] for name in "abc")
+    assert all(network[name].state_machine == [b"honest"] for name in "abc")
 
 
 def test_a_stranger_cannot_replace_a_leader() -> None:

@@ -338,7 +338,7 @@ def test_a_snapshot_catches_up_a_follower_that_is_too_far_behind() -> None:
     network.advance(E)
 
     assert network["c"].core.log.mark is not None
-    assert network["c"].machine == network["a"].machine
+    assert network["c"].state_machine == network["a"].state_machine
     assert network["c"].core.commit == network["a"].core.commit
 
 
@@ -350,7 +350,7 @@ def test_a_single_server_elects_itself_and_commits() -> None:
     network.propose("a", b"x")
     network.settle()
 
-    assert network["a"].machine == [b"x"]
+    assert network["a"].state_machine == [b"x"]
     assert any(isinstance(diagnostic, BecameLeader) for diagnostic in network["a"].diagnostics)
 
 

@@ -237,7 +237,9 @@ def test_a_random_run_preserves_every_invariant_and_recovers(seed: int, shrinkin
     walk.network.check()
     configuration = leader.core.configuration
     assert not configuration.outgoing
-    assert b"at last" in leader.machine
-    assert all(walk.network[m].machine == leader.machine for m in configuration.members())
+    assert b"at last" in leader.state_machine
+    assert all(
+        walk.network[m].state_machine == leader.state_machine for m in configuration.members()
+    )
     leading = [m for m in configuration.voters if walk.network[m].core.role is ElectionRole.LEADER]
     assert leading == [NodeId(leader.id)]

@@ -6,7 +6,6 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos.raft.entry import CommandStamp, LogCommand
-from microos.raft.machine import CommandRejected
 from microos.raft.sessions import (
     CheckpointResult,
     CheckpointSession,
@@ -17,6 +16,7 @@ from microos.raft.sessions import (
     SessionTable,
     decode_system_result,
 )
+from microos.raft.state_machine import CommandRejected
 
 NODE = NodeId("a" * 32)
 

@@ -29,7 +29,7 @@ def test_a_target_that_is_behind_catches_up_first() -> None:
     network.advance(0.4 * E)
 
     assert network["b"].core.role is ElectionRole.LEADER
-    assert network["b"].machine == [b"x"]
+    assert network["b"].state_machine == [b"x"]
 
 
 def test_proposals_during_a_transfer_are_dropped_and_name_the_target() -> None:

@@ -36,7 +36,7 @@ def value(stamp: int, data: bytes = b"v", *, end: int = 0, flags: int = 0) -> by
     return pack_entry(version_bytes(stamp, 1), expiry=end, flags=flags, value=data)
 
 
-class StoreMachine(RuleBasedStateMachine):
+class StoreStateMachine(RuleBasedStateMachine):
     """The store and a dictionary with the same contents."""
 
     def __init__(self) -> None:
@@ -119,8 +119,8 @@ class StoreMachine(RuleBasedStateMachine):
             assert store.deadline == inf
 
 
-TestStoreMachine = StoreMachine.TestCase
-TestStoreMachine.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+TestStoreStateMachine = StoreStateMachine.TestCase
+TestStoreStateMachine.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 
 @given(st.permutations(range(6)))

@@ -198,7 +198,7 @@ CANARIES = (
     Canary(
         name="reuses-a-fencing-token",
         breaks="Tokens are made from the term, so all grants of one leader have the same token.",
-        module="microos.sync._machine",
+        module="microos.sync._state_machine",
         text="max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)",
         replacement="pack_position(stamp.epoch, stamp.term)",
         scenario="swarm",
@@ -208,7 +208,7 @@ CANARIES = (
     Canary(
         name="grants-two-locks-under-one-token",
         breaks="All locks granted by one log entry have the same token.",
-        module="microos.sync._machine",
+        module="microos.sync._state_machine",
         text="max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)",
         replacement="pack_position(stamp.epoch, stamp.index)",
         scenario="swarm",
@@ -376,7 +376,7 @@ CANARIES = (
         name="never-fetches-chunks-referenced-by-snapshot",
         breaks="A new node treats the chunk names in a snapshot as if it had the events.",
         module="microos.event._chunk_store",
-        text="return closed.file in self._files or self._machine.is_unsaved(closed.file)",
+        text="return closed.file in self._files or self._state_machine.is_unsaved(closed.file)",
         replacement="return True",
         scenario="event_rollout",
         violates=("safety event.missing",),
@@ -750,7 +750,7 @@ CANARIES = (
     Canary(
         name="reassigns-partition-before-release",
         breaks="Two consumers in a group process the same partition.",
-        module="microos.event._group_machine",
+        module="microos.event._group_state_machine",
         text="        if partition.owner is None:\n            partition.owner = consumer",
         replacement="        if True:\n            partition.owner = consumer",
         scenario="events",
@@ -761,11 +761,11 @@ CANARIES = (
         name="removes-events-by-its-own-clock",
         breaks="Each node decides by its own clock which events are too old.",
         module="microos.event._log",
-        text="        self.machine = EventMachine()\n",
+        text="        self.state_machine = EventStateMachine()\n",
         replacement=(
-            "        self.machine = EventMachine()\n"
-            "        remove, clock = self.machine._remove_old, self._clock\n"
-            "        self.machine._remove_old = lambda stamp, events: remove(\n"
+            "        self.state_machine = EventStateMachine()\n"
+            "        remove, clock = self.state_machine._remove_old, self._clock\n"
+            "        self.state_machine._remove_old = lambda stamp, events: remove(\n"
             "            __import__('msgspec').structs.replace(\n"
             "                stamp, time=int(clock.wall() * 1e6)\n"
             "            ),\n"
@@ -779,7 +779,7 @@ CANARIES = (
     Canary(
         name="stores-duplicate-events",
         breaks="An event that is published again with the same id is stored twice.",
-        module="microos.event._machine",
+        module="microos.event._state_machine",
         text="known = self._ids.find(event.topic, event.id) if event.id else None",
         replacement="known = None",
         scenario="events",
@@ -809,7 +809,7 @@ CANARIES = (
     Canary(
         name="allows-refresh-token-reuse",
         breaks="An old refresh token, which may have been stolen, still works.",
-        module="microos.auth._machine",
+        module="microos.auth._state_machine",
         text="        if command.refresh != login.refresh and not is_retry:\n",
         replacement="        if False:\n",
         scenario="logins",
@@ -829,7 +829,7 @@ CANARIES = (
     Canary(
         name="forgets-revocations-in-snapshots",
         breaks="A node that restores a snapshot accepts tokens that were revoked before it.",
-        module="microos.auth._machine",
+        module="microos.auth._state_machine",
         text="            tuple(self.revoked.items()),\n",
         replacement="            (),\n",
         scenario="logins",
@@ -839,7 +839,7 @@ CANARIES = (
     Canary(
         name="grants-a-semaphore-above-its-limit",
         breaks="A waiter gets a lock that has as many owners as its limit allows.",
-        module="microos.sync._machine",
+        module="microos.sync._state_machine",
         text="            if len(lock.owners) >= limit:\n",
         replacement="            if len(lock.owners) > limit:\n",
         scenario="shared_locks",
@@ -849,7 +849,7 @@ CANARIES = (
     Canary(
         name="shares-a-lock-that-is-held-exclusively",
         breaks="A reader gets a lock although it is held exclusively.",
-        module="microos.sync._machine",
+        module="microos.sync._state_machine",
         text="    return min((owner.limit for owner in lock.owners.values()), default=",
         replacement="    return max((owner.limit for owner in lock.owners.values()), default=",
         scenario="shared_locks",
@@ -859,7 +859,7 @@ CANARIES = (
     Canary(
         name="lets-readers-overtake-a-writer",
         breaks="Shared requests are granted first, so an exclusive one may starve.",
-        module="microos.sync._machine",
+        module="microos.sync._state_machine",
         text="            claimant, waiter = next(iter(lock.waiters.items()))\n",
         replacement=(
             "            claimant, waiter = "
@@ -912,7 +912,7 @@ CANARIES = (
     Canary(
         name="truncates-config-history",
         breaks="A config document cannot be rolled back to most of its versions.",
-        module="microos.config._machine",
+        module="microos.config._state_machine",
         text="if len(revisions) >= limits.HISTORY_VERSIONS:",
         replacement="if len(revisions) >= 1:",
         scenario="features",
@@ -1003,7 +1003,7 @@ CANARIES = (
     Canary(
         name="leaves-deletes-out-of-the-history",
         breaks="The history of a config document lacks the versions that were deletes.",
-        module="microos.config._machine",
+        module="microos.config._state_machine",
         text="        if before.version:\n            self._add",
         replacement="        if before.document:\n            self._add",
         scenario="features",
@@ -1093,7 +1093,7 @@ CANARIES = (
     Canary(
         name="applies-an-increment-that-it-turns-away",
         breaks="An increment of a contended key counts twice.",
-        module="microos.kv._durable_machine",
+        module="microos.kv._durable_state_machine",
         text="return DurableCounted(None)",
         replacement=(
             "del self.contended[increment.name]; self._increment(increment, touched); "
@@ -1106,7 +1106,7 @@ CANARIES = (
     Canary(
         name="increments-a-contended-key",
         breaks="A busy durable counter starves the updates of its key.",
-        module="microos.kv._durable_machine",
+        module="microos.kv._durable_state_machine",
         text="if increment.name in self.contended:",
         replacement="if False:",
         scenario="busy_counter",
@@ -1116,7 +1116,7 @@ CANARIES = (
     Canary(
         name="increments-without-permission-to-read",
         breaks="An untrusted client that may only write learns a counter's value.",
-        module="microos.kv._durable_machine",
+        module="microos.kv._durable_state_machine",
         text='access.require("kv.read", bucket_of(command.name))',
         replacement="pass",
         scenario="durable_access",
@@ -1136,7 +1136,7 @@ CANARIES = (
     Canary(
         name="runs-a-cancelled-task",
         breaks="Cancelling a task that is queued or delayed reports success, but has no effect.",
-        module="microos.task._machine",
+        module="microos.task._state_machine",
         text='        self._finish(key, task, "cancelled", "", "cancelled")\n',
         replacement=(
             '        if task.state != "running":\n'
@@ -1171,7 +1171,7 @@ CANARIES = (
     Canary(
         name="leaves-tasks-beside-idle-workers",
         breaks="A command assigns only one task of each function, however many slots are free.",
-        module="microos.task._machine",
+        module="microos.task._state_machine",
         text="heapreplace(order, (turns[name].last_fence, name))",
         replacement="heappop(order)",
         scenario="tasks",

@@ -659,7 +659,7 @@ class _Staged(CoresSimulation):
     def _inside(self, leader: int) -> list[int]:
         member = self._members[leader]
         assert member is not None
-        return [n for n in range(5) if node_id(n) in member.machines.configuration.voters]
+        return [n for n in range(5) if node_id(n) in member.state_machines.configuration.voters]
 
     def _propose(self, leader: int, change: ConfigurationChange) -> None:
         member = self._members[leader]

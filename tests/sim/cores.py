@@ -14,19 +14,19 @@ from math import log10
 from microos._base.types import LEAP, LEAP_INTERVAL, Address, Index, NodeId, Term
 from microos._cluster.membership.ring_membership import STATE_RING, STATES
 from microos._net.wire import Channel
-from microos.config._machine import ConfigMachine
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import RemoteProtocolError
-from microos.event._group_machine import GroupMachine
-from microos.event._machine import EventMachine
+from microos.event._group_state_machine import GroupStateMachine
+from microos.event._state_machine import EventStateMachine
 from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
-from microos.raft.composite import ApplyResult, CompositeMachine
+from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.raft.effects import ProposalAppended
 from microos.raft.entry import Configuration, ConfigurationChange, RaftEntry, SnapshotMark
 from microos.raft.messages import InstallSnapshot
 from microos.ring.core import StoreCore
 from microos.ring.reports import RingMemberView
 from microos.ring.ring import ReplicaOwner
-from microos.sync._machine import LockMachine
+from microos.sync._state_machine import LockStateMachine
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.machine import SimulatedMachine
 from microos.testing._sim.simulation import SECOND
@@ -42,7 +42,7 @@ from tests.sim.gossip_driver import GOSSIP, LINK, SimGossipDriver, address_of
 from tests.sim.host import Host, node_id, node_name
 from tests.sim.layer import RESTART_AFTER, Layer
 from tests.sim.member import EPOCH, RAFT, HeapConsensus, Member
-from tests.sim.rings import Rings, SharingMachine
+from tests.sim.rings import Rings, SharingStateMachine
 from tests.sim.store_driver import HeapProposer, HeapStoreDriver
 from tests.sim.swarm import Config, Fault, StoreWorkloadConfig
 from tests.sim.workloads.cores_config import AGENT, Agent
@@ -79,11 +79,17 @@ class CoresSimulation(Layer):
         self._agents: list[Agent | None] = [None] * config.nodes
         self._witness = Witness(self.sim, self._running_agents)
         self._rings = Rings()
-        self._ring = SharingMachine(self._rings)
-        self._events, groups = EventMachine(), GroupMachine()
+        self._ring = SharingStateMachine(self._rings)
+        self._events, groups = EventStateMachine(), GroupStateMachine()
         self._event_checker = EventChecker(self.sim, groups)
-        machines = (LockMachine(), ConfigMachine(), self._events, groups, self._ring)
-        oracle = CompositeMachine(EPOCH, machines)
+        state_machines = (
+            LockStateMachine(),
+            ConfigStateMachine(),
+            self._events,
+            groups,
+            self._ring,
+        )
+        oracle = CompositeStateMachine(EPOCH, state_machines)
         self._checker = RaftChecker(self.sim, oracle, self._committed)
         self._calls: list[HeapCalls | None] = [None] * config.nodes
         self._store_drivers: dict[ReplicaOwner, HeapStoreDriver] = {}
@@ -203,8 +209,8 @@ class CoresSimulation(Layer):
             if member is None or member.raft is None:
                 self.sim.fail("liveness", "recovery", f"n{number} has not recovered")
                 continue
-            self._checker.final(member.host, member.machines)
-            behind = self._settled - member.machines.applied
+            self._checker.final(member.host, member.state_machines)
+            behind = self._settled - member.state_machines.applied
             if behind > 0 and member.host.id in voters:
                 raft = member.raft
                 detail = f"{raft.role} of term {raft.term}, commit {raft.commit}"
@@ -368,21 +374,21 @@ class CoresSimulation(Layer):
             self._gossips[node] = SimGossipDriver(host, self, self.config.gossip)
         if node >= self.config.nodes:
             return
-        machine = SharingMachine(self._rings)
-        member = Member(host, self._checker, self._first_mark, machine)
+        state_machine = SharingStateMachine(self._rings)
+        member = Member(host, self._checker, self._first_mark, state_machine)
         self._members[node] = member
         agent = self._agents[node] = Agent(self, host, member)
         if self.config.events is not None:
             EventUsers(self, self.config.events, agent, self._event_checker, self._events)
         if self.config.store is not None:
-            self._start_store(host, member, agent, machine, self.config.store)
+            self._start_store(host, member, agent, state_machine, self.config.store)
 
     def _start_store(
         self,
         host: Host,
         member: Member,
         agent: Agent,
-        machine: SharingMachine,
+        state_machine: SharingStateMachine,
         store: StoreWorkloadConfig,
     ) -> None:
         number = host.number
@@ -393,14 +399,16 @@ class CoresSimulation(Layer):
         driver = HeapStoreDriver(
             member,
             calls,
-            machine,
+            state_machine,
             self._rings,
             store.kv,
             views=lambda: self._views(number),
             report_in_sync=lambda epoch: self._announce_in_sync(host, epoch),
         )
         self._store_drivers[driver.core.me] = driver
-        driver.proposer = HeapProposer(agent, machine, store.ring, lambda: self._views(number))
+        driver.proposer = HeapProposer(
+            agent, state_machine, store.ring, lambda: self._views(number)
+        )
         StoreWorkload(self, store, host, driver, calls)
 
     def faulty_member(self, node: int) -> FaultyMember | None:
@@ -467,7 +475,7 @@ class CoresSimulation(Layer):
         member = self._members[node]
         if member is None or member.consensus is None:
             return
-        configuration = member.machines.configuration
+        configuration = member.state_machines.configuration
         voters = configuration.voters
         candidates = [node_id(n) for n in range(self.config.nodes) if n not in self._leaving]
         outside = [node for node in candidates if node not in voters]
@@ -499,9 +507,9 @@ class CoresSimulation(Layer):
 
     def _end_if_removed(self, number: int) -> None:
         member = self._members[number]
-        if member is None or member.machines.applied < self._leaving[number]:
+        if member is None or member.state_machines.applied < self._leaving[number]:
             return
-        if member.host.id not in member.machines.configuration.members():
+        if member.host.id not in member.state_machines.configuration.members():
             self._left[number] = None
             self._departed.append(member.host.id)
             self.sim.sometimes("raft.decommissioned")

@@ -27,11 +27,11 @@ from microos._storage.snapshot import (
     write_snapshot,
 )
 from microos._storage.wal import WriteAheadLog
-from microos.config._machine import ConfigMachine
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import MicroosError, NoQuorumError, StorageError, UncertainError
-from microos.event._group_machine import GroupMachine
-from microos.event._machine import EventMachine
-from microos.raft.composite import ApplyResult, CompositeMachine
+from microos.event._group_state_machine import GroupStateMachine
+from microos.event._state_machine import EventStateMachine
+from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.effects import RaftEffects
 from microos.raft.election import ElectionRole
@@ -44,15 +44,15 @@ from microos.raft.entry import (
     SnapshotMark,
 )
 from microos.raft.log import RaftLog
-from microos.raft.machine import StateMachine
 from microos.raft.messages import InstallSnapshot
-from microos.sync._machine import LockMachine
+from microos.raft.state_machine import StateMachine
+from microos.sync._state_machine import LockStateMachine
 from microos.testing._sim.simulation import SECOND
 from tests.sim.checkers.raft import RaftChecker
 from tests.sim.heap_clock import HeapAlarm
 from tests.sim.heap_coroutine import HeapLock, HeapNursery, Parked
 from tests.sim.host import Host
-from tests.sim.rings import SharingMachine
+from tests.sim.rings import SharingStateMachine
 
 CLUSTER = b"simulated world!"
 EPOCH = 1
@@ -71,21 +71,21 @@ class Member:
     """
 
     def __init__(
-        self, host: Host, checker: RaftChecker, first_mark: SnapshotMark, ring: SharingMachine
+        self, host: Host, checker: RaftChecker, first_mark: SnapshotMark, ring: SharingStateMachine
     ) -> None:
         self.host = host
         self.boot = host.boot
         self.raft: Raft | None = None
-        self.locks = LockMachine()
-        self.config = ConfigMachine()
-        self.events = EventMachine()
-        self.groups = GroupMachine()
-        machines = (self.locks, self.config, self.events, self.groups, ring)
-        self.machines: CompositeMachine = _WatchedMachines(self, machines)
+        self.locks = LockStateMachine()
+        self.config = ConfigStateMachine()
+        self.events = EventStateMachine()
+        self.groups = GroupStateMachine()
+        state_machines = (self.locks, self.config, self.events, self.groups, ring)
+        self.state_machines: CompositeStateMachine = _WatchedStateMachines(self, state_machines)
         self.consensus: HeapConsensus | None = None
         """None until the log is open."""
         self.on_event: Callable[[int, object], None] = _ignore
-        """Called with (machine, event) for each event that a state machine emits."""
+        """Called with (state machine, event) for each event that a state machine emits."""
         self.failed = False
         self._sim = host.sim
         self._checker = checker
@@ -122,20 +122,20 @@ class Member:
         self._checker.recovered(self.host, loaded)
         if mark is None:
             mark = self._first_mark
-            first = CompositeMachine(EPOCH, ())
+            first = CompositeStateMachine(EPOCH, ())
             first.begin(mark)
             await write_snapshot(disk, mark, tuple(first.snapshot()))
             hard_state = HardState(Term(1), NodeId(""), Index(1))
             await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
             self._checker.bootstrapped(self.host, mark, hard_state)
-        self.machines.restore(await read_snapshot(disk, mark))
+        self.state_machines.restore(await read_snapshot(disk, mark))
         now = self.host.machine_clock.now()
         grant_after = now + self._config.raft.election_timeout_max / 2
         raft = Raft(
             self.host.id,
             RaftLog(loaded.entries, mark),
             hard_state,
-            applied=self.machines.applied,
+            applied=self.state_machines.applied,
             settings=self._config.raft,
             random=self.host.random("raft"),
             now=now,
@@ -147,7 +147,7 @@ class Member:
             settings,
             raft,
             self._watched(wal),
-            self.machines,
+            self.state_machines,
             on_status=lambda status: self._sim.sometimes(f"storage.{status}"),
         )
         storage.snapshots.attach(self.nursery, self.soon)  # type: ignore[arg-type]
@@ -155,19 +155,19 @@ class Member:
             runtime,
             settings,
             raft,
-            self.machines,
+            self.state_machines,
             storage,
-            CommandGuard(runtime, self.machines),
+            CommandGuard(runtime, self.state_machines),
             send=self._send,
             send_snapshot=self._send_snapshot,
-            on_event=lambda machine, event: self.on_event(machine, event),
+            on_event=lambda state_machine, event: self.on_event(state_machine, event),
             on_diagnostic=_ignore,
             explain_unavailability=lambda leader, configuration: "",
         )
         consensus.member = self
         consensus._nursery = self.nursery  # type: ignore[assignment]
         self.raft = raft
-        self._checker.restored(self.host, self.machines)
+        self._checker.restored(self.host, self.state_machines)
         self.host.note("raft", f"started with {loaded.hard_state} last={raft.log.last_index}")
         self._turn()
 
@@ -208,9 +208,9 @@ class Member:
         self._is_turn_due = False
         if raft is None or consensus is None or not self.is_alive():
             return
-        applied = self.machines.applied
+        applied = self.state_machines.applied
         consensus.turn()
-        if self.machines.applied > applied:
+        if self.state_machines.applied > applied:
             self.host.trigger("applied")
         if self._sim.executed & 7 == 0:
             raft.check()
@@ -237,11 +237,11 @@ class Member:
         self._checker.compacted(self.host, mark)
 
     def applied(self, entry: RaftEntry, done: ApplyResult) -> None:
-        self._checker.applied(self.host, self.machines, entry, done)
+        self._checker.applied(self.host, self.state_machines, entry, done)
 
     def restored(self) -> None:
         if self.raft is not None:  # Otherwise `_open` reports it when it finishes.
-            self._checker.restored(self.host, self.machines)
+            self._checker.restored(self.host, self.state_machines)
 
     def _watched(self, wal: WriteAheadLog) -> WriteAheadLog:
         """Wrap the log so that it reports durable batches to the checker."""
@@ -318,7 +318,7 @@ class HeapConsensus(RaftDriver):
         self._clock.call_at(deadline, done.resume)
         await done
         self.requests.reads.pop(read.context, None)
-        if read.index is None or read.index > self._machines.applied:
+        if read.index is None or read.index > self._state_machines.applied:
             raise NoQuorumError("not confirmed by a majority in time")
         return read.index
 
@@ -346,11 +346,11 @@ class HeapConsensus(RaftDriver):
         self._is_writing = False
 
 
-class _WatchedMachines(CompositeMachine):
+class _WatchedStateMachines(CompositeStateMachine):
     """State machines that report everything they apply to their member."""
 
-    def __init__(self, member: Member, machines: Sequence[StateMachine]) -> None:
-        super().__init__(EPOCH, machines)
+    def __init__(self, member: Member, state_machines: Sequence[StateMachine]) -> None:
+        super().__init__(EPOCH, state_machines)
         self._member = member
 
     def apply(self, entry: RaftEntry) -> ApplyResult:

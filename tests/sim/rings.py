@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 from microos._base.types import Revision
 from microos._cluster.membership import ring_ownership
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos.ring.core import RingChanged
 from microos.ring.epochs import (
     RingCommand,
@@ -65,7 +65,7 @@ class Rings:
         return decode_state(data) if state is None else state
 
 
-class SharingMachine(OwnershipMachine):
+class SharingStateMachine(OwnershipStateMachine):
     """The ring state machine of one member.
 
     `on_change` is called with every new ring.

@@ -3,7 +3,7 @@
 This runs `kv/_driver.py` and the proposer in `_cluster/membership/ring_ownership.py` on the event
 heap.
 
-    log ─▶ SharingMachine ─▶ RingChanged ─▶ StoreCore ─ requests ─▶ Calls ─▶ another StoreCore
+    log ─▶ SharingStateMachine ─▶ RingChanged ─▶ StoreCore ─ requests ─▶ Calls ─▶ another StoreCore
     views (late, wrong) ─▶ MembersUp ─────────┘ └ report ─▶ leader: Planner ─▶ command ─▶ log
 """
 
@@ -33,7 +33,7 @@ from microos.settings import KvSettings, RingSettings
 from microos.testing._sim.simulation import SECOND
 from tests.sim.heap_clock import HeapAlarm
 from tests.sim.member import Member
-from tests.sim.rings import Rings, SharingMachine
+from tests.sim.rings import Rings, SharingStateMachine
 from tests.sim.workloads.cores_config import Agent
 
 POLL_INTERVAL = SECOND // 4
@@ -58,7 +58,7 @@ class _HeapKernel:
         self.owner = ReplicaOwner(host.id, host.boot_id)
         self.calls = calls
         # This object stands in for all other parts of the kernel.
-        self.members = self.adverts = self.ring = self.machines = self.paths = self
+        self.members = self.adverts = self.ring = self.state_machines = self.paths = self
         self.open = ()
         self.tasks = self.telemetry = self.readiness = self.shutdown = self
         self.views = views
@@ -92,7 +92,7 @@ class HeapStoreDriver(StoreDriver):
         self,
         member: Member,
         calls: CallDriver,
-        machine: SharingMachine,
+        state_machine: SharingStateMachine,
         rings: Rings,
         settings: KvSettings,
         *,
@@ -106,7 +106,7 @@ class HeapStoreDriver(StoreDriver):
         self.proposer: OwnershipProposer | None = None
         self._host = host
         self._sim = host.sim
-        self._machine = machine
+        self._state_machine = state_machine
         self._rings = rings
         self._views = views
         self._seen: tuple[RingMemberView, ...] = ()
@@ -115,7 +115,7 @@ class HeapStoreDriver(StoreDriver):
         self._callbacks: dict[int, Callable[[object], None]] = {}
         """The completion callback of each operation in flight."""
         calls.serve_inline(REPORT, self._take_report)
-        machine.on_change = lambda _: self._ring_changed()
+        state_machine.on_change = lambda _: self._ring_changed()
         self._start()
         self._watch(self.core)
         self._poll_members()
@@ -145,8 +145,8 @@ class HeapStoreDriver(StoreDriver):
         self._later_on(POLL_INTERVAL, self._poll_members)
 
     def _ring_changed(self) -> None:
-        if self._machine.state.revision:
-            self.core.receive(self._machine.moved, self.scheduler.now())
+        if self._state_machine.state.revision:
+            self.core.receive(self._state_machine.moved, self.scheduler.now())
             self._pump(self.core)
 
     def post(
@@ -189,12 +189,12 @@ class HeapProposer(OwnershipProposer):
     """
 
     def __init__(
-        self, agent: Agent, machine: SharingMachine, settings: RingSettings, views: Views
+        self, agent: Agent, state_machine: SharingStateMachine, settings: RingSettings, views: Views
     ) -> None:
         super().__init__(
             clock=agent.host.clock,
             settings=settings,
-            state=lambda: machine.state,
+            state=lambda: state_machine.state,
             seen=self._members,
             leads=lambda: agent.term_led() is not None,
             submit=self._execute,
@@ -205,10 +205,10 @@ class HeapProposer(OwnershipProposer):
         agent.member.nursery.start_soon(self.run)
 
     async def _execute(self, command: RingCommand) -> RingCommandResult:
-        return SharingMachine.unwrap(await self._agent.submit(NUMBER, encode(command)))
+        return SharingStateMachine.unwrap(await self._agent.submit(NUMBER, encode(command)))
 
     def _members(self) -> RingMemberTable:
-        inside = self._agent.member.machines.configuration.members()
+        inside = self._agent.member.state_machines.configuration.members()
         views = (msgspec.structs.replace(v, participate=v.node_id in inside) for v in self._views())
         return RingMemberTable(tuple(views), 0)
 

@@ -12,29 +12,29 @@ import pytest
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, Incarnation, Index, NodeId, Term, pack_position
 from microos._cluster.admission import registry
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos.auth import _messages as accounts
-from microos.auth._machine import AuthMachine
+from microos.auth._state_machine import AuthStateMachine
 from microos.config import _messages as config
-from microos.config._machine import ConfigMachine
-from microos.event import _group_machine as groups
-from microos.event import _machine as events
-from microos.event._group_machine import GroupMachine
-from microos.event._machine import EventMachine
+from microos.config._state_machine import ConfigStateMachine
+from microos.event import _group_state_machine as groups
+from microos.event import _state_machine as events
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._record import EventRecord
-from microos.kv import _durable_machine as durable
+from microos.event._state_machine import EventStateMachine
+from microos.kv import _durable_state_machine as durable
 from microos.kv import _losses as losses
 from microos.monitor import _inventory as inventory
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry
 from microos.raft.sessions import OpenSession, SystemCommand
 from microos.ring import epochs
 from microos.ring.placement import digest
 from microos.ring.ring import ReplicaOwner, RingMember
 from microos.sync import _messages as locks
-from microos.sync._machine import LockMachine
-from microos.task import _machine as tasks
-from microos.task._audit import AuditTaskAction, TaskAuditMachine
+from microos.sync._state_machine import LockStateMachine
+from microos.task import _state_machine as tasks
+from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
 from microos.task._commands import AttemptOutcome, FinishAttempt, TaskBatch, TaskOperation
 from microos.task._commands import Command as TaskCommand
 from microos.task._record import TIME_MAX, TaskReference, id_of
@@ -56,48 +56,48 @@ COMMANDS: dict[int, Any] = {
     13: TaskCommand,
     14: AuditTaskAction,
 }
-"""The command type of each state machine, by machine number."""
+"""The command type of each state machine, by its number."""
 
 
-def new_machines() -> CompositeMachine:
-    return CompositeMachine(
+def new_state_machines() -> CompositeStateMachine:
+    return CompositeStateMachine(
         1,
         (
-            LockMachine(),
-            ConfigMachine(),
-            EventMachine(),
-            GroupMachine(),
-            OwnershipMachine(),
-            AuthMachine(),
+            LockStateMachine(),
+            ConfigStateMachine(),
+            EventStateMachine(),
+            GroupStateMachine(),
+            OwnershipStateMachine(),
+            AuthStateMachine(),
             registry.MemberRegistry(),
-            durable.DurableMachine(),
+            durable.DurableStateMachine(),
             durable.DurableNames(),
-            losses.DataLossMachine(),
-            inventory.InventoryMachine(),
-            tasks.TaskMachine(),
-            TaskAuditMachine(),
+            losses.DataLossStateMachine(),
+            inventory.InventoryStateMachine(),
+            tasks.TaskStateMachine(),
+            TaskAuditStateMachine(),
         ),
     )
 
 
-def generator(rng: random.Random, machines: CompositeMachine) -> MessageFuzzer:
+def generator(rng: random.Random, state_machines: CompositeStateMachine) -> MessageFuzzer:
     def one_of(*values: Any) -> Callable[[], Any]:
         return lambda: rng.choice(values)
 
     def session() -> int:
-        return rng.choice([0, 5, *machines.sessions()])
+        return rng.choice([0, 5, *state_machines.sessions()])
 
     members = tuple(
         RingMember(NodeId(node), BootId(1), 1, "", Incarnation(1)) for node in ("a", "b", "c")
     )
-    ring, auth = machines._machines[5], machines._machines[6]
-    assert isinstance(ring, OwnershipMachine) and isinstance(auth, AuthMachine)
-    known = machines._machines[7]
+    ring, auth = state_machines._state_machines[5], state_machines._state_machines[6]
+    assert isinstance(ring, OwnershipStateMachine) and isinstance(auth, AuthStateMachine)
+    known = state_machines._state_machines[7]
     assert isinstance(known, registry.MemberRegistry)
     digest_of_secret = one_of(b"1" * 32, b"2" * 32)
     fuzzer = MessageFuzzer(
         rng,
-        lambda: [machines.applied, pack_position(1, machines.applied), *range(4)],
+        lambda: [state_machines.applied, pack_position(1, state_machines.applied), *range(4)],
         {
             "session": session,
             "sessions": lambda: (session(),),
@@ -151,10 +151,10 @@ def generator(rng: random.Random, machines: CompositeMachine) -> MessageFuzzer:
     return fuzzer
 
 
-def task_generator(rng: random.Random, machines: CompositeMachine) -> MessageFuzzer:
+def task_generator(rng: random.Random, state_machines: CompositeStateMachine) -> MessageFuzzer:
     """Return a generator whose task names and times can be decoded, and whose IDs collide."""
-    queue = machines._machines[13]
-    assert isinstance(queue, tasks.TaskMachine)
+    queue = state_machines._state_machines[13]
+    assert isinstance(queue, tasks.TaskStateMachine)
 
     def time() -> float:
         return rng.choice([0.0, 1.0, 1e4, 1e9, TIME_MAX - 0.5])
@@ -174,7 +174,7 @@ def task_generator(rng: random.Random, machines: CompositeMachine) -> MessageFuz
 
     fuzzer = MessageFuzzer(
         rng,
-        lambda: [*machines.sessions(), *queue.workers.sessions, *range(4)],
+        lambda: [*state_machines.sessions(), *queue.workers.sessions, *range(4)],
         {
             **dict.fromkeys(["time", "now", "cursor", "next_tick", "catch_up"], time),
             **dict.fromkeys(["due", "expires", "retry_at", "expected_cursor"], optional_time),
@@ -197,24 +197,24 @@ def task_generator(rng: random.Random, machines: CompositeMachine) -> MessageFuz
 @pytest.mark.seeds(15)
 def test_no_command_crashes_the_state_machines(seed: int) -> None:
     rng = random.Random(seed)
-    machines = new_machines()
+    state_machines = new_state_machines()
     choices = [(number, COMMANDS.get(number, int)) for number in (0, *range(1, 9), *range(1, 13))]
-    apply_at_random(rng, machines, generator(rng, machines), choices)
+    apply_at_random(rng, state_machines, generator(rng, state_machines), choices)
 
 
 @pytest.mark.seeds(15)
-def test_no_command_crashes_the_task_machines(seed: int) -> None:
-    """A task takes several commands to get anywhere, so these machines need a run of their own."""
+def test_no_command_crashes_the_task_state_machines(seed: int) -> None:
+    """A task takes several commands to get anywhere, so its state machines get their own run."""
     rng = random.Random(seed)
-    machines = new_machines()
+    state_machines = new_state_machines()
     choices = [(number, COMMANDS[number]) for number in (0, 0, 13, 13, 13, 14)]
     choices += [(13, TaskBatch)] * 8
-    apply_at_random(rng, machines, task_generator(rng, machines), choices)
+    apply_at_random(rng, state_machines, task_generator(rng, state_machines), choices)
 
 
 def apply_at_random(
     rng: random.Random,
-    machines: CompositeMachine,
+    state_machines: CompositeStateMachine,
     fuzzer: MessageFuzzer,
     choices: list[tuple[int, Any]],
 ) -> None:
@@ -227,19 +227,21 @@ def apply_at_random(
         number, command_type = rng.choice(choices)
         session = 0
         body = encode(fuzzer.of(command_type))
-        if len(machines.sessions()) < 3:
+        if len(state_machines.sessions()) < 3:
             number, body = 0, encode(OpenSession(10.0, NodeId("a"), BootId(index)))
         elif rng.random() < 0.95:
-            session = rng.choice(list(machines.sessions()))
+            session = rng.choice(list(state_machines.sessions()))
         sequence = rng.choice([index, index, index, fuzzer.number()])
         answered = fuzzer.number() if rng.random() < 0.01 else 0
         command = encode(LogCommand(number, session, sequence, answered, body))
         data = command if rng.random() < 0.95 else rng.randbytes(9)
-        time = rng.choice([0, machines.time, machines.time + 10**7, fuzzer.number(0, 1 << 62)])
-        machines.apply(RaftEntry(Term(1), Index(index), time, EntryKind.COMMAND, data))
+        time = rng.choice(
+            [0, state_machines.time, state_machines.time + 10**7, fuzzer.number(0, 1 << 62)]
+        )
+        state_machines.apply(RaftEntry(Term(1), Index(index), time, EntryKind.COMMAND, data))
         if index % 30 == 0:
-            machines.check()
-            chunks = machines.snapshot()
-            other = new_machines()
+            state_machines.check()
+            chunks = state_machines.snapshot()
+            other = new_state_machines()
             other.restore(chunks)
-            assert other.digest() == machines.digest()
+            assert other.digest() == state_machines.digest()

@@ -223,7 +223,7 @@ def test_a_hung_event_loop_loses_its_leases_when_they_expire() -> None:
         await cluster.stop(NEW)
         await cluster.sleep(3 * TTL)
         assert cluster[0].sync.leader_of("shop.lead") is None
-        assert not cluster[0].events._parts.consumer_groups.machine.groups["shop"].consumers
+        assert not cluster[0].events._parts.consumer_groups.state_machine.groups["shop"].consumers
         del shop.runs["leader", OLD]
         shop.application.resume()
         await shop.wait_for("leader", OLD)

@@ -48,7 +48,7 @@ def test_mistakes_are_reported_to_the_code_that_enqueues() -> None:
                 await tasks.enqueue(send, 7, **option)
         with pytest.raises(RejectedError, match=r"dependencies \('o-1'\) doesn't exist"):
             await tasks.enqueue(send, 7, after=["o-1"])
-        assert not len(tasks._store.machine.tasks)
+        assert not len(tasks._store.state_machine.tasks)
 
         # The outer task has run, so it must not be held as if its own signature had changed.
         with pytest.raises(RemoteError):

@@ -407,7 +407,9 @@ class AdmissionController:
         """
         now, group = self._clock.now(), self._log.member_group
         assert group is not None
-        in_session = {registered_id(each.node_id) for each in group.machines.sessions().values()}
+        in_session = {
+            registered_id(each.node_id) for each in group.state_machines.sessions().values()
+        }
         states = {registered_id(m.node_id): m.state for m in self._directory.all()}
         self._remove_at = {
             node_id: min(

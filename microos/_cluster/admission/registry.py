@@ -30,7 +30,7 @@ from microos._security.access import AuditContext, Authorizer
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import AdmissionChange, CommandOutcome, TypedMachine
+from microos.raft.state_machine import AdmissionChange, CommandOutcome, TypedStateMachine
 
 NUMBER = 7
 
@@ -152,7 +152,7 @@ class _RegistryState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
 
 
-class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _RegistryState]):
+class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, _RegistryState]):
     """The registered members, join tokens and encrypted copies of the traffic key."""
 
     number = NUMBER
@@ -194,7 +194,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         # join tokens.
         revoked = frozenset(node_id for node_id, member in self.members.items() if member.revoked)
         change = AdmissionChange(frozenset(self.members) - revoked, revoked)
-        return msgspec.structs.replace(outcome, machines=change)
+        return msgspec.structs.replace(outcome, admission_change=change)
 
     def execute(
         self,

@@ -19,9 +19,9 @@ from microos._base.types import BootId, NodeId
 from microos._cluster.calls.data_path import DataPath
 from microos._cluster.consensus.client.group import ClientGroup
 from microos._cluster.consensus.current_group import CurrentGroup
-from microos._cluster.consensus.machines import MachineRegistry
 from microos._cluster.consensus.sessions.driver import SessionManager
 from microos._cluster.consensus.sessions.session import HISTORY_REPLACED, NodeSession
+from microos._cluster.consensus.state_machines import StateMachineRegistry
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of
@@ -31,8 +31,8 @@ from microos._execution.handle import in_caller, in_node
 from microos._telemetry.durations import SpanDurations
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UnavailableError
 from microos.raft.entry import Configuration
-from microos.raft.machine import TypedMachine
 from microos.raft.quorum import failure_tolerance
+from microos.raft.state_machine import TypedStateMachine
 
 if TYPE_CHECKING:
     from microos._cluster.consensus.member.group import MemberGroup
@@ -56,7 +56,7 @@ class ReplicatedLog:
         local: LocalNode,
         telemetry: NodeTelemetry,
         members: MemberDirectory,
-        machines: MachineRegistry,
+        state_machines: StateMachineRegistry,
         paths: DataPaths[DataPath],
         current: CurrentGroup,
         explain: Callable[[], str],
@@ -65,7 +65,7 @@ class ReplicatedLog:
         self._clock = local.runtime.clock
         self._recorder = telemetry.recorder
         self._members = members
-        self._machines = machines
+        self._state_machines = state_machines
         self._paths = paths
         self._current = current
         self._explain = explain
@@ -115,7 +115,7 @@ class ReplicatedLog:
     @in_caller
     async def execute(
         self,
-        machine: type[TypedMachine[C, R, Any]],
+        state_machine: type[TypedStateMachine[C, R, Any]],
         command: C,
         *,
         timeout: float,
@@ -128,14 +128,18 @@ class ReplicatedLog:
         `submit` for the other arguments and exceptions.
         """
         data = await self.submit(
-            machine.number, encode(command), timeout=timeout, session=session, at_leader=at_leader
+            state_machine.number,
+            encode(command),
+            timeout=timeout,
+            session=session,
+            at_leader=at_leader,
         )
-        return machine.unwrap(data)
+        return state_machine.unwrap(data)
 
     @in_caller
     async def submit(
         self,
-        machine: int,
+        state_machine: int,
         command: bytes,
         *,
         timeout: float,
@@ -161,7 +165,7 @@ class ReplicatedLog:
         with self._recorder.span("commit", "commit", durations=self._commits):
             while True:
                 try:
-                    return await self._submit(machine, command, deadline, session, at_leader)
+                    return await self._submit(state_machine, command, deadline, session, at_leader)
                 except NoQuorumError as error:
                     # The command was never sent, so a shared session can simply be replaced.
                     if error.reason != HISTORY_REPLACED or session is not None:
@@ -170,7 +174,7 @@ class ReplicatedLog:
     @in_caller
     async def _submit(
         self,
-        machine: int,
+        state_machine: int,
         command: bytes,
         deadline: float,
         session: NodeSession | None,
@@ -186,8 +190,8 @@ class ReplicatedLog:
         # Clients and observers have no local Raft log, and may be unable to reach the leader
         # directly.
         at_leader = at_leader and self.is_local
-        arguments = sessions, machine, command, session, deadline, at_leader
-        if at_leader or self._machines.is_on_every_node(machine):
+        arguments = sessions, state_machine, command, session, deadline, at_leader
+        if at_leader or self._state_machines.is_on_every_node(state_machine):
             # The node's thread has to apply such a command before its caller may continue, so a
             # data path would only add a detour.
             return await in_node(_send(None, *arguments))
@@ -370,7 +374,7 @@ class ReplicatedLog:
     def configuration(self) -> Configuration:
         """The Raft configuration as applied on this node, which is empty until the node joins."""
         group = self._current.group
-        return _NO_MEMBERS if group is None else group.machines.configuration
+        return _NO_MEMBERS if group is None else group.state_machines.configuration
 
     @property
     def member_group(self) -> MemberGroup | None:
@@ -380,7 +384,7 @@ class ReplicatedLog:
     def progress(self) -> tuple[int, int]:
         """Return the last applied index and the bytes received of any incoming snapshot."""
         group = self.member_group
-        return (0, 0) if group is None else (group.machines.applied, group.snapshots.received)
+        return (0, 0) if group is None else (group.state_machines.applied, group.snapshots.received)
 
     def digest(self) -> tuple[int, int] | None:
         """Return the applied index and a digest of all state machines, or None before joining.
@@ -389,7 +393,7 @@ class ReplicatedLog:
         """
         if self.group is None or not self.joined.is_set():
             return None
-        return self.group.machines.applied, self.group.machines.digest()
+        return self.group.state_machines.applied, self.group.state_machines.digest()
 
     # Durability.
 
@@ -435,7 +439,7 @@ class ReplicatedLog:
     @property
     def cluster_version(self) -> int:
         """The cluster version, as applied on this node."""
-        return self.group.machines.cluster_version if self.group is not None else 1
+        return self.group.state_machines.cluster_version if self.group is not None else 1
 
     def members_below_version(self, cluster_version: int) -> tuple[str, ...]:
         """Return the names of the members that don't support `cluster_version`."""
@@ -472,14 +476,14 @@ class ReplicatedLog:
 async def _send(
     path: DataPath | None,
     sessions: SessionManager,
-    machine: int,
+    state_machine: int,
     command: bytes,
     session: NodeSession,
     deadline: float,
     at_leader: bool,
 ) -> bytes:
     sender = sessions.sender_on(path)
-    return await sender.submit(machine, command, session, deadline, at_leader=at_leader)
+    return await sender.submit(state_machine, command, session, deadline, at_leader=at_leader)
 
 
 _NO_MEMBERS = Configuration()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from microos._cluster.consensus.machines import MachineRegistry
+from microos._cluster.consensus.state_machines import StateMachineRegistry
 from microos._cluster.denials import DenialLog
 from microos._cluster.gateway import ClientGateway
 from microos._cluster.local_node import LocalNode
@@ -25,5 +25,5 @@ class GroupParts(msgspec.Struct, frozen=True):
     denials: DenialLog
     transport: NodeTransport
     members: MemberDirectory
-    machines: MachineRegistry
+    state_machines: StateMachineRegistry
     gateway: ClientGateway

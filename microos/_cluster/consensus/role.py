@@ -20,7 +20,7 @@ from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.diagnostics import ClusterEstablished, NodeReady
 from microos._cluster.formation.join import cluster_tag
 from microos._net.wire import Channel
-from microos.raft.composite import SYSTEM, CompositeMachine
+from microos.raft.composite import SYSTEM, CompositeStateMachine
 
 if TYPE_CHECKING:
     from microos._cluster.consensus.member.group import MemberGroup
@@ -34,7 +34,7 @@ CATALOG_POLL_INTERVAL = 0.01
 G = TypeVar("G", bound="MemberGroup | ClientGroup | None")
 
 
-Replayed = tuple[OpenLog, CompositeMachine]
+Replayed = tuple[OpenLog, CompositeStateMachine]
 """A Raft log, and the state machines with all of its committed entries applied."""
 
 
@@ -49,11 +49,11 @@ class RaftRole:
         self._telemetry = parts.telemetry
         self._current = current
         self._log = log
-        parts.machines.handlers[SYSTEM] = self._session_event
+        parts.state_machines.handlers[SYSTEM] = self._session_event
         parts.members.on_change(self._members_changed)
 
     async def replay(self, log: OpenLog) -> Replayed:
-        return log, await replay(log, self._parts.machines.all)
+        return log, await replay(log, self._parts.state_machines.all)
 
     async def run(self, recovered: Replayed | None) -> None:
         """Follow the members until cancelled, whether or not a log was recovered."""

@@ -100,7 +100,7 @@ class EpochMonitor:
                 heard_at = self._clock.now()
             is_silent = self._clock.now() - heard_at >= LEADERLESS_TIMEOUT
             for node_id in self._finder.in_later_epoch(ours):
-                if not is_silent and node_id not in all_voters(group.machines.configuration):
+                if not is_silent and node_id not in all_voters(group.state_machines.configuration):
                     continue
                 try:
                     deadline = self._clock.now() + CONFIRM_TIMEOUT
@@ -145,17 +145,19 @@ class EpochMonitor:
             )
         deadline = self._clock.now() + timeout
         group: MemberGroup | ClientGroup = await self._log.wait_joined(deadline)
-        if any(number in self._parts.machines.members_only for number in numbers):
+        if any(number in self._parts.state_machines.members_only for number in numbers):
             group = await self._log.wait_member(deadline)
         if not stale:
             await group.barrier(deadline)
-        machines = group.machines
-        if not machines.applied:
+        state_machines = group.state_machines
+        if not state_machines.applied:
             raise NoQuorumError(
                 f"this node has not received the cluster state yet: {group.reason()}"
             )
-        mark = SnapshotMark(machines.applied, Term(1), machines.configuration, machines.time)
-        return machines.epoch, mark, machines.snapshot_only(numbers)
+        mark = SnapshotMark(
+            state_machines.applied, Term(1), state_machines.configuration, state_machines.time
+        )
+        return state_machines.epoch, mark, state_machines.snapshot_only(numbers)
 
     async def replace_state(
         self,
@@ -184,8 +186,8 @@ class EpochMonitor:
         deadline = self._clock.now() + timeout
         group = await self._log.wait_member(deadline)
         await group.barrier(deadline)
-        machines = group.machines
-        node_id, voters = self._parts.local.node_id, all_voters(machines.configuration)
+        state_machines = group.state_machines
+        node_id, voters = self._parts.local.node_id, all_voters(state_machines.configuration)
         if node_id not in voters:
             names = names_of(self._parts.members.all())
             raise RejectedError(
@@ -193,13 +195,15 @@ class EpochMonitor:
                 "state; use one of these nodes: "
                 + ", ".join(names.get(node, node) for node in voters)
             )
-        machines.replace(chunks)
-        machines.time = max(machines.time, time)
+        state_machines.replace(chunks)
+        state_machines.time = max(state_machines.time, time)
         on_replaced()
 
         async def begin() -> OpenLog:
-            await self._parts.machines.save_files()
-            return await self._files.begin_epoch(max(machines.epoch, after) + 1, machines)
+            await self._parts.state_machines.save_files()
+            return await self._files.begin_epoch(
+                max(state_machines.epoch, after) + 1, state_machines
+            )
 
         self._end(begin)
         await self.ended.wait()

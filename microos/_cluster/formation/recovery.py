@@ -19,17 +19,17 @@ from microos._base.types import Index
 from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
 from microos.errors import StorageError
 from microos.gossip.members import MemberState
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.configuration import voters
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
-from microos.raft.machine import StateMachine
+from microos.raft.state_machine import StateMachine
 
 
 class SkippedEntry(msgspec.Struct, frozen=True):
     """A log entry that recovery skipped because it can't be applied."""
 
     index: int
-    machine: str
+    state_machine: str
     """The name of the state machine that failed to apply it."""
     reason: str
 
@@ -56,7 +56,7 @@ class RecoveryReport(msgspec.Struct, frozen=True):
 async def recover(
     files: NodeFiles,
     log: OpenLog | None,
-    machines: Sequence[StateMachine],
+    state_machines: Sequence[StateMachine],
     save_files: Callable[[], Awaitable[None]],
     *,
     confirmed: bool,
@@ -80,7 +80,7 @@ async def recover(
             "the data directory contains no cluster state; recover the cluster from another "
             "node, or restore a backup"
         )
-    state, skipped = replay_all(log, machines)
+    state, skipped = replay_all(log, state_machines)
     remembered = await files.remembered()
     members = remembered.members if remembered is not None else ()
     names = {m.node_id: m.name for m in members}
@@ -104,12 +104,12 @@ async def recover(
 
 
 def replay_all(
-    log: OpenLog, machines: Sequence[StateMachine]
-) -> tuple[CompositeMachine, tuple[SkippedEntry, ...]]:
+    log: OpenLog, state_machines: Sequence[StateMachine]
+) -> tuple[CompositeStateMachine, tuple[SkippedEntry, ...]]:
     """Apply every entry, and return the resulting state and the entries that were skipped."""
     skipped: dict[Index, SkippedEntry] = {}
     while True:
-        state = CompositeMachine(log.epoch, machines)
+        state = CompositeStateMachine(log.epoch, state_machines)
         state.restore(log.snapshot)
         for entry in log.log.slice(Index(state.applied + 1), log.log.last_index):
             if entry.index in skipped:
@@ -120,17 +120,24 @@ def replay_all(
             except Exception as error:
                 # The failed entry may have been partially applied, so restart the replay
                 # without that entry.
-                skipped[entry.index] = _skipped_entry(entry, error, machines)
+                skipped[entry.index] = _skipped_entry(entry, error, state_machines)
                 break
         else:
             return state, tuple(skipped.values())
 
 
 def _skipped_entry(
-    entry: RaftEntry, error: Exception, machines: Sequence[StateMachine]
+    entry: RaftEntry, error: Exception, state_machines: Sequence[StateMachine]
 ) -> SkippedEntry:
     name = "sessions"
     if entry.kind == EntryKind.COMMAND:
-        number = decode_command(entry.data).machine
-        name = next((machine.name for machine in machines if machine.number == number), name)
+        number = decode_command(entry.data).state_machine
+        name = next(
+            (
+                state_machine.name
+                for state_machine in state_machines
+                if state_machine.number == number
+            ),
+            name,
+        )
     return SkippedEntry(entry.index, name, f"{type(error).__name__}: {error}")

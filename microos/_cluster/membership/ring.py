@@ -11,9 +11,13 @@ from microos._cluster.calls.driver import CallDriver
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.membership.ring_ownership import REPORT, OwnershipMachine, OwnershipProposer
+from microos._cluster.membership.ring_ownership import (
+    REPORT,
+    OwnershipProposer,
+    OwnershipStateMachine,
+)
 from microos._cluster.telemetry import NodeTelemetry
-from microos.raft.composite import MachineRestored
+from microos.raft.composite import StateMachineRestored
 from microos.raft.diagnostics import BecameLeader, LeaderChanged
 from microos.ring.diagnostics import OwnersDecommissioned, ReplicasLost
 from microos.ring.epochs import RingState
@@ -43,14 +47,14 @@ class RingOwnership:
         self.owner = ReplicaOwner(local.node_id, local.boot)
         """This process's identity as a replica owner."""
         self._data_checks: list[Callable[[tuple[ReplicaOwner, ...]], bool]] = []
-        self.machine = OwnershipMachine(self._changed)
+        self.state_machine = OwnershipStateMachine(self._changed)
         self.proposer = OwnershipProposer(
             clock=local.runtime.clock,
             settings=local.settings.ring,
-            state=lambda: self.machine.state,
+            state=lambda: self.state_machine.state,
             seen=members.adverts.table,
             leads=log.leads,
-            submit=lambda command: log.execute(OwnershipMachine, command, timeout=TIMEOUT),
+            submit=lambda command: log.execute(OwnershipStateMachine, command, timeout=TIMEOUT),
             observe=self.report_event,
         )
         calls.serve_inline(REPORT, self.proposer.reported)
@@ -60,13 +64,13 @@ class RingOwnership:
 
     def current(self) -> tuple[Ring, RingState]:
         """Return the ring and its replicated state, as applied on this node."""
-        return self.machine.ring, self.machine.state
+        return self.state_machine.ring, self.state_machine.state
 
     @property
     def is_restoring(self) -> bool:
         """Whether this node is about to restore the ring from the keys in its data directory."""
         has_saved_keys = self._members.adverts.own.has_saved_keys
-        return has_saved_keys and self.machine.ring.restorer != self.owner.boot
+        return has_saved_keys and self.state_machine.ring.restorer != self.owner.boot
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the ring changes."""
@@ -98,7 +102,7 @@ class RingOwnership:
             event = msgspec.structs.replace(event, application_data=has_data)
         # Suppress events while replaying old Raft entries, because other nodes have already logged
         # those events.
-        if self._log.caught_up.is_set() and not isinstance(event, MachineRestored):
+        if self._log.caught_up.is_set() and not isinstance(event, StateMachineRestored):
             self._runtime.observe("ring", event)
 
     def _changed(self, ring: Ring) -> None:
@@ -114,6 +118,8 @@ class RingOwnership:
         gossip no longer remembers the old number, so without this step the ring would permanently
         reject this process as outdated.
         """
-        incarnation, boot = self.machine.state.newest.get(self.owner.node_id, (0, self.owner.boot))
+        incarnation, boot = self.state_machine.state.newest.get(
+            self.owner.node_id, (0, self.owner.boot)
+        )
         if boot != self.owner.boot:
             self._members.gossip.update(lambda gossip, now: gossip.supersede(incarnation, now))

@@ -1,6 +1,6 @@
 """The state machine that assigns ring slots to nodes, and the leader's task that updates it.
 
-    log ──▶ OwnershipMachine ──▶ Ring: an immutable snapshot for lookups
+    log ──▶ OwnershipStateMachine ──▶ Ring: an immutable snapshot for lookups
                   │
                   ▼ state
     OwnershipProposer ── RingPlanner (a core) ──▶ submit ──▶ log
@@ -29,7 +29,7 @@ from microos._cluster.calls.peer import DeferredResponder
 from microos._security.access import Authorizer
 from microos.errors import MicroosError
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 from microos.ring.diagnostics import PlannerDiagnostic
 from microos.ring.epochs import (
     DecommissionOwners,
@@ -59,7 +59,7 @@ REPORT = "microos.ring.report"
 decode_report: Decoder[InSyncReport] = Decoder(InSyncReport)
 
 
-class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]):
+class OwnershipStateMachine(TypedStateMachine[RingCommand, RingCommandResult, msgspec.Raw]):
     """The state machine that records the owners of each ring slot."""
 
     number = NUMBER

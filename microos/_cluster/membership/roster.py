@@ -31,8 +31,8 @@ from microos._security.access import Authorizer, actor
 from microos.errors import LimitError, RejectedError
 from microos.gossip.members import CLIENT, LEAF, MEMBERS_MAX, GossipMember, MemberState
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
 from microos.raft.sessions import CLUSTER_VERSION
+from microos.raft.state_machine import TypedStateMachine
 
 NUMBER = 11
 
@@ -87,7 +87,7 @@ class _RosterState(msgspec.Struct, frozen=True, array_like=True):
     entries: tuple[_Entry, ...] = ()
 
 
-class ClientRoster(TypedMachine[AnnounceClient, None, _RosterState]):
+class ClientRoster(TypedStateMachine[AnnounceClient, None, _RosterState]):
     """The untrusted clients, each with the session that keeps it alive."""
 
     number = NUMBER

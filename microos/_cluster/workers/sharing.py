@@ -27,7 +27,7 @@ import trio
 
 from microos._base.types import Address, NodeId, is_loopback, parse_port_range
 from microos._cluster.kernel import Kernel
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._cluster.workers.registry import (
     REPLACEMENT_STARTUP,
     Registrations,
@@ -371,6 +371,6 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
     if owners and state is None:
         with suppress(MicroosError):
             await member.log.execute(
-                OwnershipMachine, DecommissionOwners(owners), timeout=RETRY_DELAY
+                OwnershipStateMachine, DecommissionOwners(owners), timeout=RETRY_DELAY
             )
     return not owners

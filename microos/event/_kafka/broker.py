@@ -11,7 +11,7 @@ import trio
 from microos._base.kafka_url import LEGAL_TOPIC
 from microos._cluster.kernel import Kernel
 from microos.event._chunk import EventFilter
-from microos.event._group_machine import ConsumerGroup
+from microos.event._group_state_machine import ConsumerGroup
 from microos.event._kafka import reader
 from microos.event._kafka.cluster import KafkaCluster
 from microos.event._kafka.consumer import KafkaConsumer

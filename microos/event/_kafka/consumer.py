@@ -37,10 +37,10 @@ from microos._base.types import SessionId
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import MicroosError, UnavailableError
 from microos.event._delivery import DeadLetter
-from microos.event._group_machine import (
+from microos.event._group_state_machine import (
     BrokerFailure,
     FailedAttempt,
-    GroupMachine,
+    GroupStateMachine,
     PartitionProgress,
     ReportFailures,
 )
@@ -144,7 +144,7 @@ class KafkaConsumer(GroupConsumer):
         require_read(self._kernel.access, self.declared.patterns)
         declared = self.declared
         self._errors = {}
-        group = self._groups.machine.groups.get(declared.group)
+        group = self._groups.state_machine.groups.get(declared.group)
         if group is None or self._twin.session is None:
             raise UnavailableError("the consumer has left its group")
         core = self.core = PushedConsumerCore(
@@ -185,7 +185,7 @@ class KafkaConsumer(GroupConsumer):
             self._changed = trio.Event()
             if has_changed := not self._is_assigned:
                 self._is_assigned = True
-                failures = self._groups.machine.failures.get(self.declared.group)
+                failures = self._groups.state_machine.failures.get(self.declared.group)
                 if failures is not None:
                     self._interventions = failures.interventions
             dispatcher.dispatch(self._interventions if has_changed else None)
@@ -215,7 +215,7 @@ class KafkaConsumer(GroupConsumer):
 
     def queue_failure_updates(self, progress: PartitionProgress, base: int) -> None:
         """Queue the changes to the group's failing events that a partition's progress implies."""
-        failures = self._groups.machine.failures.get(self.declared.group)
+        failures = self._groups.state_machine.failures.get(self.declared.group)
         known = [*self._errors, *self._unreported, *(failures.in_broker if failures else ())]
         if positions := [each for each in known if base <= each <= progress.position]:
             pending = {each.position: each for each in progress.pending}
@@ -258,7 +258,7 @@ class KafkaConsumer(GroupConsumer):
     async def _execute(self, report: ReportFailures) -> bool:
         """Commit a report, or wait a moment and return False."""
         with suppress(MicroosError):
-            await self._kernel.log.execute(GroupMachine, report, timeout=TIMEOUT)
+            await self._kernel.log.execute(GroupStateMachine, report, timeout=TIMEOUT)
             return True
         await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         return False

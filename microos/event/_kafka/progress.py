@@ -21,7 +21,7 @@ import msgspec
 
 from microos._base.codec import DECODE_ERRORS
 from microos.event._delivery import ConsumerCore
-from microos.event._group_machine import PartitionProgress, UnackedEvent
+from microos.event._group_state_machine import PartitionProgress, UnackedEvent
 from microos.event._record import StoredEvent
 
 MARK = "microos1:"

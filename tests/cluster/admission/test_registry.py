@@ -18,7 +18,7 @@ from microos._cluster.admission.registry import (
 from microos._net.handshake import RegisteredMember
 from microos._security.access import AuditContext
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandRejected
+from microos.raft.state_machine import CommandRejected
 
 ABOUT = AuditContext(1_000_000, "ann", "a")
 

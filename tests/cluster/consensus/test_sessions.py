@@ -136,7 +136,7 @@ def test_a_blocked_thread_keeps_its_results_and_holds_up_no_other() -> None:
     table.restore((SessionSnapshot(session.id, SessionInfo(1.0, NodeId("a"), BootId(1)), 0, ()),))
 
     def begin() -> LogCommand:
-        (command,) = _number([SimpleNamespace(machine=1, body=b"")], session)  # type: ignore[list-item]
+        (command,) = _number([SimpleNamespace(state_machine=1, body=b"")], session)  # type: ignore[list-item]
         return command
 
     def apply(command: LogCommand) -> bytes:

@@ -16,23 +16,23 @@ from microos._cluster.consensus.disk.files import NodeFiles
 from microos._cluster.formation import recovery
 from microos._cluster.formation.recovery import RecoveryReport
 from microos._cluster.membership.driver import MEMBER_FILE_INTERVAL
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._startup.recover import recover_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos._storage.wal import WriteAheadLog
-from microos.auth._machine import AuthMachine
-from microos.config._machine import ConfigMachine
+from microos.auth._state_machine import AuthStateMachine
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import MicroosError, StorageError
-from microos.event._group_machine import GroupMachine
-from microos.event._machine import EventMachine
-from microos.kv._durable_machine import DurableMachine, DurableNames
-from microos.kv._losses import DataLossMachine
-from microos.monitor._inventory import InventoryMachine
+from microos.event._group_state_machine import GroupStateMachine
+from microos.event._state_machine import EventStateMachine
+from microos.kv._durable_state_machine import DurableNames, DurableStateMachine
+from microos.kv._losses import DataLossStateMachine
+from microos.monitor._inventory import InventoryStateMachine
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandOutcome
-from microos.sync._machine import LockMachine
-from microos.task._audit import TaskAuditMachine
-from microos.task._machine import TaskMachine
+from microos.raft.state_machine import CommandOutcome
+from microos.sync._state_machine import LockStateMachine
+from microos.task._audit import TaskAuditStateMachine
+from microos.task._state_machine import TaskStateMachine
 from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
 from tests.sim.scenario import Cluster, run_cluster
@@ -59,17 +59,17 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
     machine = cluster.machines[0]
     process = machine.begin(cluster.hub)
     runtime = machine.runtime(process, lambda source, diagnostic: None)
-    machines = (
-        *(LockMachine(), ConfigMachine(), EventMachine()),
-        *(GroupMachine(), OwnershipMachine(), AuthMachine()),
-        *(DurableMachine(), DurableNames(), DataLossMachine(), InventoryMachine()),
-        TaskMachine(),
-        TaskAuditMachine(),
+    state_machines = (
+        *(LockStateMachine(), ConfigStateMachine(), EventStateMachine()),
+        *(GroupStateMachine(), OwnershipStateMachine(), AuthStateMachine()),
+        *(DurableStateMachine(), DurableNames(), DataLossStateMachine(), InventoryStateMachine()),
+        TaskStateMachine(),
+        TaskAuditStateMachine(),
     )
     try:
         files = await NodeFiles.load(runtime, cluster.settings.cluster)
         log = await files.recover()
-        found = await recovery.recover(files, log, machines, nothing, confirmed=confirmed)
+        found = await recovery.recover(files, log, state_machines, nothing, confirmed=confirmed)
         assert found.epoch == files.identity.epoch - confirmed
         return found
     finally:
@@ -153,10 +153,10 @@ def test_a_task_waiting_for_a_node_without_quorum_wakes_when_it_is_ready_in_a_ne
 def test_recovery_skips_an_entry_that_cannot_be_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    apply = ConfigMachine.apply
+    apply = ConfigStateMachine.apply
 
     def fail(
-        self: ConfigMachine, session: SessionId, command: bytes, stamp: CommandStamp
+        self: ConfigStateMachine, session: SessionId, command: bytes, stamp: CommandStamp
     ) -> CommandOutcome:
         outcome = apply(self, session, command, stamp)
         if b"poison" in command:
@@ -168,13 +168,13 @@ def test_recovery_skips_an_entry_that_cannot_be_applied(
         for name in ("before", "poison", "after"):
             await cluster[0].config.set(name, 1)
         cluster.crash(0)
-        monkeypatch.setattr(ConfigMachine, "apply", fail)
+        monkeypatch.setattr(ConfigStateMachine, "apply", fail)
 
         (skipped,) = (await recover(cluster, 0)).skipped
         cluster.start(0)
         await cluster.machines[0].opened.wait()
 
-        assert (skipped.machine, skipped.reason) == ("config", "KeyError: 'poison'")
+        assert (skipped.state_machine, skipped.reason) == ("config", "KeyError: 'poison'")
         await cluster[0].wait_ready()
         assert cluster[0].config.paths() == ("after", "before")
 

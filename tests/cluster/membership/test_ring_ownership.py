@@ -13,12 +13,12 @@ from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._base.types import BootId, Incarnation, Index, NodeId, SessionId, Term, pack_position
 from microos._cluster.membership.ring_ownership import (
-    OwnershipMachine,
     OwnershipProposer,
+    OwnershipStateMachine,
 )
 from microos.errors import MicroosError, NoQuorumError, RemoteProtocolError, UncertainError
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandRejected
+from microos.raft.state_machine import CommandRejected
 from microos.ring.diagnostics import PlannerDiagnostic, RingEpochProposed, RingRemovalsHeld
 from microos.ring.epochs import (
     PauseRing,
@@ -39,8 +39,8 @@ SESSION = SessionId(7)
 class Log:
     """Applies each command to several replicas of the state machine."""
 
-    def __init__(self, *machines: OwnershipMachine, epoch: int = 1) -> None:
-        self.machines = machines
+    def __init__(self, *state_machines: OwnershipStateMachine, epoch: int = 1) -> None:
+        self.state_machines = state_machines
         self.epoch = epoch
         self.index = 0
         self.events: list[object] = []
@@ -48,34 +48,36 @@ class Log:
     def apply(self, command: bytes) -> bytes:
         self.index += 1
         stamp = CommandStamp(self.epoch, Index(self.index), Term(1), 10 * self.index)
-        outcomes = [machine.apply(SESSION, command, stamp) for machine in self.machines]
-        for machine in self.machines:
-            machine.check()
+        outcomes = [
+            state_machine.apply(SESSION, command, stamp) for state_machine in self.state_machines
+        ]
+        for state_machine in self.state_machines:
+            state_machine.check()
         assert all(outcome == outcomes[0] for outcome in outcomes)
         self.events += outcomes[0].events
         return outcomes[0].result
 
     def do(self, command: RingCommand) -> RingCommandResult | CommandRejected:
-        return OwnershipMachine.decode_result(self.apply(encode(command)))
+        return OwnershipStateMachine.decode_result(self.apply(encode(command)))
 
 
 # State machine.
 
 
 def test_revisions_contain_the_epoch_of_the_cluster() -> None:
-    machine = OwnershipMachine()
+    state_machine = OwnershipStateMachine()
 
-    done = Log(machine, epoch=3).do(proposal(1, "abc"))
+    done = Log(state_machine, epoch=3).do(proposal(1, "abc"))
 
     revision = pack_position(3, 1)
-    assert done == RingCommandResult(machine.state.revision, 1, SLOTS)
-    assert machine.ring.revision == machine.ring.positions[5] == revision
-    assert machine.number == 5
+    assert done == RingCommandResult(state_machine.state.revision, 1, SLOTS)
+    assert state_machine.ring.revision == state_machine.ring.positions[5] == revision
+    assert state_machine.number == 5
 
 
 def test_each_change_publishes_one_new_snapshot() -> None:
     told: list[Ring] = []
-    log = Log(OwnershipMachine(told.append))
+    log = Log(OwnershipStateMachine(told.append))
 
     log.do(proposal(1, "abc"))
     log.do(proposal(1, "abc"))
@@ -83,85 +85,85 @@ def test_each_change_publishes_one_new_snapshot() -> None:
     log.do(PauseRing("operator"))
 
     assert [ring.paused for ring in told] == ["", "operator"]
-    assert told[-1] is log.machines[0].ring
+    assert told[-1] is log.state_machines[0].ring
     assert isinstance(log.events[0], RingEpochProposed)
 
 
 @pytest.mark.parametrize("command", [b"", b"\xc1", b"\x93\x01\x01\x01", encode([9, 1])])
 def test_every_member_rejects_a_malformed_command_in_the_same_way(command: bytes) -> None:
-    log = Log(OwnershipMachine(), OwnershipMachine())
+    log = Log(OwnershipStateMachine(), OwnershipStateMachine())
 
-    rejected = OwnershipMachine.decode_result(log.apply(command))
+    rejected = OwnershipStateMachine.decode_result(log.apply(command))
 
     assert isinstance(rejected, CommandRejected) and rejected.reason == "bad_request"
-    assert log.machines[0].snapshot() == b""
+    assert log.state_machines[0].snapshot() == b""
 
 
 def test_a_rejected_command_returns_a_result() -> None:
-    rejected = Log(OwnershipMachine()).do(proposal(9, "abc"))
+    rejected = Log(OwnershipStateMachine()).do(proposal(9, "abc"))
 
     assert isinstance(rejected, CommandRejected)
     assert (rejected.error, rejected.reason) == ("ConflictError", "version")
 
 
 def test_a_restored_state_behaves_like_the_original() -> None:
-    machine, restored = OwnershipMachine(), OwnershipMachine()
-    log = Log(machine)
+    state_machine, restored = OwnershipStateMachine(), OwnershipStateMachine()
+    log = Log(state_machine)
     for names in ("abcd", "abc2d", "abd"):
-        log.do(proposal(machine.state.number + 1, names))
-    log.do(SettleSlots(slot_set(range(0, SLOTS, 2)), machine.state.revision))
+        log.do(proposal(state_machine.state.number + 1, names))
+    log.do(SettleSlots(slot_set(range(0, SLOTS, 2)), state_machine.state.revision))
 
-    restored.restore(machine.snapshot())
+    restored.restore(state_machine.snapshot())
 
     restored.check()
-    assert (restored.state, restored.snapshot()) == (machine.state, machine.snapshot())
-    both = Log(machine, restored)
+    assert (restored.state, restored.snapshot()) == (state_machine.state, state_machine.snapshot())
+    both = Log(state_machine, restored)
     both.index = log.index
     both.do(proposal(4, "abde"))
-    assert restored.snapshot() == machine.snapshot()
+    assert restored.snapshot() == state_machine.snapshot()
 
 
 def test_the_snapshot_of_the_empty_state_is_empty() -> None:
     told: list[Ring] = []
-    machine = OwnershipMachine(told.append)
-    assert machine.snapshot() == b""
-    Log(machine).do(proposal(1, "abc"))
+    state_machine = OwnershipStateMachine(told.append)
+    assert state_machine.snapshot() == b""
+    Log(state_machine).do(proposal(1, "abc"))
 
-    machine.restore(b"")
+    state_machine.restore(b"")
 
-    assert (machine.state, machine.snapshot()) == (RingState(), b"")
+    assert (state_machine.state, state_machine.snapshot()) == (RingState(), b"")
     assert told[-1] == Ring()
 
 
 @pytest.mark.parametrize("data", [b"\x90", b"xy"])
 def test_restoring_malformed_bytes_is_rejected_and_changes_nothing(data: bytes) -> None:
-    machine = OwnershipMachine()
-    Log(machine).do(proposal(1, "abc"))
-    before = machine.state
+    state_machine = OwnershipStateMachine()
+    Log(state_machine).do(proposal(1, "abc"))
+    before = state_machine.state
 
     with pytest.raises(RemoteProtocolError):
-        machine.restore(data)
+        state_machine.restore(data)
 
-    assert machine.state is before
+    assert state_machine.state is before
 
 
 def test_different_states_have_different_snapshots() -> None:
-    machine = OwnershipMachine()
-    log = Log(machine)
-    snapshot = [machine.snapshot()]
+    state_machine = OwnershipStateMachine()
+    log = Log(state_machine)
+    snapshot = [state_machine.snapshot()]
     for command in (proposal(1, "abc"), PauseRing("x"), ResumeRing(), proposal(2, "abd")):
         log.do(command)
-        snapshot.append(machine.snapshot())
+        snapshot.append(state_machine.snapshot())
 
     assert len({*snapshot}) == len(snapshot)
 
 
 def test_the_ring_ignores_ended_sessions() -> None:
-    machine = OwnershipMachine()
-    Log(machine).do(proposal(1, "abc"))
+    state_machine = OwnershipStateMachine()
+    Log(state_machine).do(proposal(1, "abc"))
     stamp = CommandStamp(1, Index(2), Term(1), 10**12)
 
-    assert machine.on_sessions_ended((SESSION,), stamp) == ()
+    assert state_machine.on_sessions_ended((SESSION,), stamp) == ()
 
 
 # Proposer.
@@ -171,8 +173,8 @@ class Group:
     """A Raft group with one log, and its leader's view of the members."""
 
     def __init__(self) -> None:
-        self.machine = OwnershipMachine()
-        self.log = Log(self.machine)
+        self.state_machine = OwnershipStateMachine()
+        self.log = Log(self.state_machine)
         self.stuck: RingState | None = None
         """The state applied here, if it lags behind the log."""
         self.leading = True
@@ -184,7 +186,7 @@ class Group:
         self.proposer = OwnershipProposer(
             clock=SystemClock(),
             settings=RingSettings(),
-            state=lambda: self.stuck or self.machine.state,
+            state=lambda: self.stuck or self.state_machine.state,
             seen=self.seen,
             leads=lambda: self.leading,
             submit=self.submit,
@@ -211,15 +213,17 @@ class Group:
         await trio.sleep(0.05)
         if self.failures:
             raise self.failures.pop(0)
-        return OwnershipMachine.unwrap(self.log.apply(encode(command)))
+        return OwnershipStateMachine.unwrap(self.log.apply(encode(command)))
 
     def members(self) -> str:
-        return "".join(member.node_id for member in self.machine.state.members)
+        return "".join(member.node_id for member in self.state_machine.state.members)
 
     def report_all(self) -> None:
         for name in self.views:
             everything = slot_set(range(SLOTS))
-            self.proposer.report(InSyncReport(owner(name), self.machine.state.revision, everything))
+            self.proposer.report(
+                InSyncReport(owner(name), self.state_machine.state.revision, everything)
+            )
 
 
 @asynccontextmanager
@@ -241,12 +245,12 @@ async def test_the_leader_proposes_a_ring_of_its_members_and_settles_it(
         assert group.members() == "abc"
         group.see("d")
         await trio.sleep(3.0)
-        assert group.members() == "abcd" and group.machine.state.joint()
+        assert group.members() == "abcd" and group.state_machine.state.joint()
 
         group.report_all()
         await trio.sleep(1.0)
 
-        assert group.machine.state.joint() == ()
+        assert group.state_machine.state.joint() == ()
 
 
 async def test_a_node_that_does_not_lead_proposes_nothing_and_forgets_its_planner(
@@ -268,11 +272,11 @@ async def test_a_node_that_does_not_lead_proposes_nothing_and_forgets_its_planne
         group.leading = True
         group.proposer.notify()
         await trio.sleep(5.0)
-        assert group.machine.state.joint()
+        assert group.state_machine.state.joint()
         group.report_all()
         await trio.sleep(1.0)
 
-        assert group.machine.state.joint() == ()
+        assert group.state_machine.state.joint() == ()
 
 
 @pytest.mark.parametrize("error", [NoQuorumError("none"), UncertainError("lost")])
@@ -296,7 +300,7 @@ async def test_a_rejected_command_is_retried_only_after_a_delay(
         group.see("abc")
         await trio.sleep(3.0)
         group.submitted.clear()
-        group.stuck = group.machine.state
+        group.stuck = group.state_machine.state
         group.log.do(proposal(2, "abcd"))
         group.see("e")
 
@@ -314,7 +318,7 @@ async def test_a_withheld_removal_is_reported(autojump_clock: trio.testing.MockC
         await trio.sleep(60.0)
 
         assert group.diagnostics == [RingRemovalsHeld((NodeId("c"), NodeId("d"), NodeId("e")), 2)]
-        assert group.machine.ring.paused == "removals"
+        assert group.state_machine.ring.paused == "removals"
 
 
 async def test_the_planner_runs_every_second_on_the_leader(

@@ -17,7 +17,7 @@ from microos.testing._sim.simulation import Simulation
 
 
 class AuthChecker:
-    """Checks the accounts of one run. Revisions refer to `AuthMachine`."""
+    """Checks the accounts of one run. Revisions refer to `AuthStateMachine`."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim

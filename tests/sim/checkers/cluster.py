@@ -108,7 +108,9 @@ class ClusterChecks:
         has_log, group = node._kernel.log.is_local, node._kernel.log.group
         if not has_log and group is not None:
             # It lacks the event state machine, whose results reach it only through snapshots.
-            digest = xxh3(b"".join(group.machines.snapshot_only(group.machines._machines)))
+            digest = xxh3(
+                b"".join(group.state_machines.snapshot_only(group.state_machines._state_machines))
+            )
         key = (self._cluster[number], applied, has_log)
         other = self._digests.setdefault(key, (number, digest))
         if other[1] != digest:

@@ -23,18 +23,18 @@ from typing import Protocol
 import msgspec
 
 from microos._base.codec import Decoder
-from microos.event import _group_machine as group_machine
-from microos.event import _machine as machine
-from microos.event._group_machine import (
+from microos.event import _group_state_machine as group_state_machine
+from microos.event import _state_machine as event_state_machine
+from microos.event._group_state_machine import (
     CommitOffsets,
     ConsumerId,
     GroupChanged,
-    GroupMachine,
+    GroupStateMachine,
     JoinGroup,
     ResolveFailing,
 )
-from microos.event._machine import ChunkRemoved, PublishEvents, PublishResult
 from microos.event._record import FAILED_GROUP, PARTITIONS, EventRecord, decode_record, key_hash
+from microos.event._state_machine import ChunkRemoved, PublishEvents, PublishResult
 from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
 from microos.raft.composite import ApplyResult
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
@@ -46,8 +46,8 @@ IDLE_MAX = 5 * SECOND
 This allows for the retry backoff and for a session to expire.
 """
 
-_decode_event_command: Decoder[machine.Command] = Decoder(machine.Command)
-_decode_group_command: Decoder[group_machine.Command] = Decoder(group_machine.Command)
+_decode_event_command: Decoder[event_state_machine.Command] = Decoder(event_state_machine.Command)
+_decode_group_command: Decoder[group_state_machine.Command] = Decoder(group_state_machine.Command)
 
 
 class Owner(Protocol):
@@ -97,12 +97,12 @@ class EventChecker:
     def __init__(
         self,
         sim: Simulation,
-        groups: GroupMachine,
+        groups: GroupStateMachine,
         on_stored: Callable[[EventRecord], None] = lambda record: None,
     ) -> None:
         self._on_stored = on_stored
         self._sim = sim
-        self._machine = groups
+        self._group_state = groups
         self._positions: dict[tuple[str, str], int] = {}
         """Event positions, by topic and ID."""
         self._events: dict[int, _Event] = {}
@@ -129,23 +129,23 @@ class EventChecker:
         command = decode_command(entry.data)
         if not command.session:
             return  # The command was rejected, or is a system command.
-        if command.machine == machine.NUMBER:
+        if command.state_machine == event_state_machine.NUMBER:
             body = _decode_event_command(command.body)
-            response = machine.EventMachine.decode_result(done.result)
+            response = event_state_machine.EventStateMachine.decode_result(done.result)
             if isinstance(body, PublishEvents) and isinstance(response, PublishResult):
                 for record, position in zip(body.records, response.positions, strict=True):
                     self._published(record, position)
             for _, event in done.events:
                 if isinstance(event, ChunkRemoved):
                     self._removed(event.closed.last)
-        elif command.machine == group_machine.NUMBER:
+        elif command.state_machine == group_state_machine.NUMBER:
             change = _decode_group_command(command.body)
-            if isinstance(change, JoinGroup) and change.group in self._machine.groups:
+            if isinstance(change, JoinGroup) and change.group in self._group_state.groups:
                 self._joined(change)
             elif isinstance(change, CommitOffsets) and change.group in self._groups:
                 self._reported(change)
             elif isinstance(change, ResolveFailing) and change.group in self._groups:
-                wanted = self._machine.failures[change.group].interventions.get(change.position)
+                wanted = self._group_state.failures[change.group].interventions.get(change.position)
                 if wanted is not None and wanted.action == "skip":
                     self._close(change.group, change.position)
                     self._sim.sometimes("event.skipped")
@@ -194,7 +194,7 @@ class EventChecker:
     def _moved(self, name: str) -> None:
         """Record which partitions have been reassigned."""
         group = self._groups[name]
-        for number, partition in enumerate(self._machine.groups[name].partitions):
+        for number, partition in enumerate(self._group_state.groups[name].partitions):
             if group.owners[number] != partition.owner:
                 group.owners[number] = partition.owner
                 group.active_ns[number] = self._sim.now
@@ -202,7 +202,7 @@ class EventChecker:
     def _reported(self, report: CommitOffsets) -> None:
         """Check that the committed offsets cover only events that were processed."""
         group = self._groups[report.group]
-        is_handled = self._machine.groups[report.group].progress()
+        is_handled = self._group_state.groups[report.group].progress()
         for number in [progress.partition for progress in report.progress]:
             for position, event in group.open[number].items():
                 if is_handled(position, event.key):
@@ -286,7 +286,7 @@ class EventChecker:
             outside: Sessions of nodes that no longer receive the log. Their partitions are skipped.
         """
         for name, letter in self._republished:
-            _, state = self._machine.failures[name].letters.get(letter, ("", "retried"))
+            _, state = self._group_state.failures[name].letters.get(letter, ("", "retried"))
             if state not in ("retrying", "retried"):
                 self._fail("safety", "resolved", f"{letter} was republished, but is {state}")
         for name, group in self._groups.items():

@@ -13,30 +13,30 @@ import msgspec
 
 from microos._base.types import FencingToken, Index, unpack_position
 from microos._cluster.consensus.member.group import MemberGroup
-from microos._cluster.membership.ring_ownership import OwnershipMachine
+from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._node.node import Node
 from microos._storage.recovery import PREFIX, SUFFIX, recover
-from microos.auth._machine import AuthMachine
-from microos.config._machine import NUMBER as CONFIG
-from microos.config._machine import ConfigMachine
+from microos.auth._state_machine import AuthStateMachine
 from microos.config._messages import DocumentChanged
+from microos.config._state_machine import NUMBER as CONFIG
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import StorageError
-from microos.event._group_machine import GroupMachine
-from microos.event._machine import EventMachine
-from microos.kv._durable_machine import DurableMachine, DurableNames
-from microos.kv._losses import DataLossMachine
-from microos.monitor._inventory import InventoryMachine
-from microos.raft.composite import CompositeMachine
+from microos.event._group_state_machine import GroupStateMachine
+from microos.event._state_machine import EventStateMachine
+from microos.kv._durable_state_machine import DurableNames, DurableStateMachine
+from microos.kv._losses import DataLossStateMachine
+from microos.monitor._inventory import InventoryStateMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.diagnostics import BecameLeader, CommitAdvanced
 from microos.raft.entry import RaftEntry
 from microos.ring.core import StoreCore
 from microos.settings import GossipSettings
-from microos.sync._machine import NUMBER as SYNC
-from microos.sync._machine import LockMachine
 from microos.sync._messages import LockGranted, LockLost
-from microos.task._audit import TaskAuditMachine
-from microos.task._machine import TaskMachine
+from microos.sync._state_machine import NUMBER as SYNC
+from microos.sync._state_machine import LockStateMachine
+from microos.task._audit import TaskAuditStateMachine
+from microos.task._state_machine import TaskStateMachine
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import Simulation
 from tests.sim.checkers.auth import AuthChecker
@@ -78,24 +78,24 @@ class NodesChecker(LogChecker):
         workers: WorkerChecker,
         latest_time: Callable[[], float],
     ) -> None:
-        self.ring = OwnershipMachine()
-        self._locks = LockMachine()
-        groups, tasks = GroupMachine(), TaskMachine()
-        machines = (
+        self.ring = OwnershipStateMachine()
+        self._locks = LockStateMachine()
+        groups, tasks = GroupStateMachine(), TaskStateMachine()
+        state_machines = (
             self._locks,
-            ConfigMachine(),
-            EventMachine(),
+            ConfigStateMachine(),
+            EventStateMachine(),
             groups,
             self.ring,
-            AuthMachine(),
-            DurableMachine(),
+            AuthStateMachine(),
+            DurableStateMachine(),
             DurableNames(),
-            DataLossMachine(),
-            InventoryMachine(),
+            DataLossStateMachine(),
+            InventoryStateMachine(),
             tasks,
-            TaskAuditMachine(),
+            TaskAuditStateMachine(),
         )
-        super().__init__(sim, CompositeMachine(EPOCH, machines))
+        super().__init__(sim, CompositeStateMachine(EPOCH, state_machines))
         self.platform = platform
         self.workers = workers
         self.events = EventChecker(sim, groups, platform.stored)
@@ -176,14 +176,14 @@ class NodesChecker(LogChecker):
         self.tasks.committed(done)
         if self.kv is not None:
             self.kv.moved(self.ring.state)
-        for machine, event in done.events:
-            if machine == CONFIG and isinstance(event, DocumentChanged):
+        for state_machine, event in done.events:
+            if state_machine == CONFIG and isinstance(event, DocumentChanged):
                 self._changed(entry.index, event)
-            elif machine == SYNC and isinstance(event, LockLost):
+            elif state_machine == SYNC and isinstance(event, LockLost):
                 if self._locks.is_revoked(event.session, event.owner):
                     self._evicted.add(event.token)
                     self._sim.sometimes("sync.forced_release")
-            elif machine == SYNC and isinstance(event, LockGranted):
+            elif state_machine == SYNC and isinstance(event, LockGranted):
                 self._granted(event)
                 self._in_order(event, queues.get((event.namespace, event.name), []))
 
@@ -283,11 +283,11 @@ class NodesChecker(LogChecker):
         group, applied = node._kernel.log.group, self.oracle.applied
         if applied not in self.committed:
             return  # The first snapshot contains data that the oracle lacks.
-        if not isinstance(group, MemberGroup) or group.machines.applied != applied:
+        if not isinstance(group, MemberGroup) or group.state_machines.applied != applied:
             return  # The node is lagging, or is a client and lacks the event state machine.
         if self._digest[0] != applied:
             self._digest = applied, self.oracle.digest()
-        if self._digest[1] != group.machines.digest():
+        if self._digest[1] != group.state_machines.digest():
             self._fail("safety", "digest", f"{name} differs at {applied}")
 
     def final(self, history: list[Operation]) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 
 from microos._base.types import Index, NodeId, Term
 from microos._storage.recovery import RecoveredLog
-from microos.raft.composite import ApplyResult, CompositeMachine
+from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.diagnostics import (
     BecameLeader,
@@ -82,7 +82,7 @@ class LogChecker:
         oracle: State machines in their initial state.
     """
 
-    def __init__(self, sim: Simulation, oracle: CompositeMachine) -> None:
+    def __init__(self, sim: Simulation, oracle: CompositeStateMachine) -> None:
         self._sim = sim
         self.oracle = oracle
         self.committed: dict[Index, RaftEntry] = {}
@@ -124,7 +124,7 @@ class RaftChecker(LogChecker):
     def __init__(
         self,
         sim: Simulation,
-        oracle: CompositeMachine,
+        oracle: CompositeStateMachine,
         on_commit: Callable[[RaftEntry, ApplyResult], None] | None = None,
     ) -> None:
         super().__init__(sim, oracle)
@@ -278,7 +278,7 @@ class RaftChecker(LogChecker):
     # Applied entries.
 
     def applied(
-        self, host: Host, machines: CompositeMachine, entry: RaftEntry, done: ApplyResult
+        self, host: Host, state_machines: CompositeStateMachine, entry: RaftEntry, done: ApplyResult
     ) -> None:
         """Check that all members apply the same entry at each index, with the same result."""
         known = self.committed.get(entry.index)
@@ -291,11 +291,11 @@ class RaftChecker(LogChecker):
             return
         if self._dones[entry.index] != done:
             self._fail(
-                "machines_differ",
+                "state_machines_differ",
                 f"{host.name} at {entry.index}: {done}, others {self._dones[entry.index]}",
             )
         if entry.index % DIGEST_EVERY == 0:
-            self._same_digest(host, machines)
+            self._same_digest(host, state_machines)
 
     def _first_applied(self, host: Host, entry: RaftEntry) -> None:
         done = self._commit(host.name, entry)
@@ -307,21 +307,24 @@ class RaftChecker(LogChecker):
         if self._on_commit is not None:
             self._on_commit(entry, done)
 
-    def restored(self, host: Host, machines: CompositeMachine) -> None:
+    def restored(self, host: Host, state_machines: CompositeStateMachine) -> None:
         """Check that a restored snapshot equals the state that the log produces."""
-        if machines.applied % DIGEST_EVERY == 0:
-            self._same_digest(host, machines)
+        if state_machines.applied % DIGEST_EVERY == 0:
+            self._same_digest(host, state_machines)
 
-    def _same_digest(self, host: Host, machines: CompositeMachine) -> None:
-        expected = self._digests.get(machines.applied)
-        if expected is not None and expected != machines.digest():
-            self._fail("digest", f"{host.name} differs at {machines.applied}")
+    def _same_digest(self, host: Host, state_machines: CompositeStateMachine) -> None:
+        expected = self._digests.get(state_machines.applied)
+        if expected is not None and expected != state_machines.digest():
+            self._fail("digest", f"{host.name} differs at {state_machines.applied}")
 
-    def final(self, host: Host, machines: CompositeMachine) -> None:
+    def final(self, host: Host, state_machines: CompositeStateMachine) -> None:
         """Check that a member that has applied all entries has the oracle's state."""
-        machines.check()
-        if machines.applied == self.oracle.applied and machines.digest() != self.oracle.digest():
-            self._fail("digest", f"{host.name} differs at the end, at {machines.applied}")
+        state_machines.check()
+        if (
+            state_machines.applied == self.oracle.applied
+            and state_machines.digest() != self.oracle.digest()
+        ):
+            self._fail("digest", f"{host.name} differs at the end, at {state_machines.applied}")
 
 
 def newest_before(term: Term, committed: Mapping[Index, RaftEntry], last: Index) -> Index:

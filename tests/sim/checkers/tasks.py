@@ -27,10 +27,10 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from microos._base.types import SessionId
-from microos.raft.composite import ApplyResult, CompositeMachine
+from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.task._current import running_attempt
-from microos.task._machine import TaskMachine, TasksChanged
 from microos.task._record import FINISHED, TaskRecord, id_of, task_key
+from microos.task._state_machine import TasksChanged, TaskStateMachine
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.checkers.events import EventChecker
 
@@ -61,21 +61,21 @@ class TaskChecker:
     """Checks the tasks of one run.
 
     Args:
-        machine: The oracle's task state machine.
+        state_machine: The oracle's task state machine.
         latest_time: Returns an upper bound for the Unix times that any clock has shown.
     """
 
     def __init__(
         self,
         sim: Simulation,
-        oracle: CompositeMachine,
-        machine: TaskMachine,
+        oracle: CompositeStateMachine,
+        state_machine: TaskStateMachine,
         events: EventChecker,
         latest_time: Callable[[], float],
     ) -> None:
         self._sim = sim
         self._oracle = oracle
-        self._machine = machine
+        self._state_machine = state_machine
         self._events = events
         self._latest_time = latest_time
         self._due: dict[str, float] = {}
@@ -104,7 +104,7 @@ class TaskChecker:
         self._sim.fail("safety", f"task.{invariant}", detail)
 
     def _get(self, id: str) -> TaskRecord | None:
-        return self._machine.tasks.get(task_key(SCHEDULE, id))
+        return self._state_machine.tasks.get(task_key(SCHEDULE, id))
 
     def committed(self, done: ApplyResult) -> None:
         """Examine the oracle after it has applied an entry."""
@@ -117,7 +117,7 @@ class TaskChecker:
         self._check_events_and_ticks()
 
     def _check_assignments(self) -> None:
-        workers = self._machine.workers.state.workers
+        workers = self._state_machine.workers.state.workers
         if not workers:
             self._last_metered = None  # The limit starts afresh with the next worker.
         for session, worker in workers.items():
@@ -139,10 +139,10 @@ class TaskChecker:
         self._last_metered = now
 
     def _check_idle_slots(self) -> None:
-        if ("shop.work", False) not in self._machine.tasks.queues:
+        if ("shop.work", False) not in self._state_machine.tasks.queues:
             return
         self._sim.sometimes("task.backlog")
-        for worker in self._machine.workers.state.workers.values():
+        for worker in self._state_machine.workers.state.workers.values():
             busy = sum(each.function.name == "shop.work" for each in worker.attempts.values())
             if busy < CONCURRENCY and not (worker.is_paused or worker.is_suspected):
                 self._fail("assignment", f"a task is queued beside {worker}")
@@ -160,7 +160,7 @@ class TaskChecker:
         for id in [id for id in self._delayed if self._events.is_published(TOPIC, id)]:
             self._require_due(id, self._delayed.pop(id))
             self._sim.sometimes("task.event_published")
-        if (schedule := self._machine.schedules.get(SCHEDULE)) is None:
+        if (schedule := self._state_machine.schedules.get(SCHEDULE)) is None:
             return
         self._first_cursor = self._first_cursor or schedule.cursor
         if (run := self._get(schedule.last_run)) is not None:
@@ -260,7 +260,7 @@ class TaskChecker:
         self._check_events_and_ticks()
         tasks = ((id, self._get(id)) for id, due in self._due.items() if due <= now)
         unfinished = [id for id, task in tasks if task is None or task.state not in FINISHED]
-        schedule = self._machine.schedules.get(SCHEDULE)
+        schedule = self._state_machine.schedules.get(SCHEDULE)
         is_overdue = schedule is None or schedule.next_tick <= now
         events = [id for id, due in self._delayed.items() if due <= now]
         return unfinished + events + self._unstopped() + [SCHEDULE] * is_overdue
@@ -274,7 +274,7 @@ class TaskChecker:
         elif pending:
             detail = {id: self._get(id) for id in pending}
             self._sim.fail("liveness", "task.lost", f"unfinished: {detail}")
-        self._machine.check()
+        self._state_machine.check()
         for id in self._failed:
             if (task := self._get(id)) is not None:
                 self._fail("no_effect", f"{id} was enqueued despite a definite error: {task}")

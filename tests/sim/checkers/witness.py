@@ -20,15 +20,15 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index, Revision, Version
 from microos.config import _messages as config
-from microos.config._machine import NUMBER as CONFIG
+from microos.config._state_machine import NUMBER as CONFIG
 from microos.errors import MicroosError
 from microos.raft.composite import SYSTEM, ApplyResult
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry, decode_command
-from microos.raft.machine import CommandRejected
 from microos.raft.sessions import SessionEnded, SessionOpened
-from microos.sync._machine import NUMBER as SYNC
-from microos.sync._machine import LockMachine
+from microos.raft.state_machine import CommandRejected
 from microos.sync._messages import LockFreed, LockGranted, LockLost, LockQueued
+from microos.sync._state_machine import NUMBER as SYNC
+from microos.sync._state_machine import LockStateMachine
 from microos.testing._sim.simulation import Simulation
 from tests.sim.checkers.linearizability import LoggedOperation, real_time_violation
 from tests.sim.workloads.cores_config import Agent, Operation
@@ -65,14 +65,14 @@ class Witness:
     # Entries, processed as soon as they are committed.
 
     def committed(self, entry: RaftEntry, done: ApplyResult) -> None:
-        for machine, event in done.events:
-            if machine == SYSTEM:
+        for state_machine, event in done.events:
+            if state_machine == SYSTEM:
                 self._session_event(event)
         command = _command(entry)
         if command is not None and command.session:
             self._command(entry, command, done)
-        for machine, event in done.events:
-            if machine == SYNC:
+        for state_machine, event in done.events:
+            if state_machine == SYNC:
                 self._lock_event(event)
 
     def _session_event(self, event: object) -> None:
@@ -100,9 +100,9 @@ class Witness:
             self._first[key] = (entry.index, done.result)
             return
         expected: bytes | None = None
-        if command.machine == CONFIG:
+        if command.state_machine == CONFIG:
             expected = self._change(entry.index, command.body)
-        elif command.machine == SYNC and done.result is not None:
+        elif command.state_machine == SYNC and done.result is not None:
             self._queue(command, done.result)
         if expected is not None and not _agrees(expected, done.result):
             self._fail(
@@ -138,7 +138,7 @@ class Witness:
         name, owner = body[2], body[3]
         queue = self._queues.setdefault(name, [])
         waiter = (command.session, owner)
-        if isinstance(LockMachine.decode_result(result), LockQueued):
+        if isinstance(LockStateMachine.decode_result(result), LockQueued):
             if waiter not in queue:
                 queue.append(waiter)
         elif waiter in queue:

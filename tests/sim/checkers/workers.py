@@ -39,7 +39,7 @@ class WorkerChecker:
             return
         with suppress(RemoteProtocolError):  # A faulty member may have proposed it.
             command = decode_command(entry.data)
-            body = None if command.machine else decode_system_command(command.body)
+            body = None if command.state_machine else decode_system_command(command.body)
             for id in body.sessions if isinstance(body, CloseSessions) else ():
                 if id in sessions and sessions[id].boot in self._running():
                     self._sim.fail("safety", "workers.closed", f"session {id} is still in use")

@@ -21,10 +21,10 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos._base.types import BootId, FencingToken, Index, NodeId, SessionId, Term
 from microos._cluster.consensus.sessions.session import NodeSession
-from microos.config import _machine as config
+from microos.config import _state_machine as config
 from microos.config._messages import DeleteDocument, PutDocument
 from microos.errors import MicroosError, UncertainError
-from microos.raft.composite import SYSTEM, MachineRestored
+from microos.raft.composite import SYSTEM, StateMachineRestored
 from microos.raft.election import ElectionRole
 from microos.raft.entry import LogCommand
 from microos.raft.sessions import (
@@ -33,8 +33,7 @@ from microos.raft.sessions import (
     OpenSessionResult,
     decode_system_result,
 )
-from microos.sync import _machine as sync
-from microos.sync._machine import LockMachine
+from microos.sync import _state_machine as sync
 from microos.sync._messages import (
     AcquireLock,
     CancelAcquire,
@@ -43,6 +42,7 @@ from microos.sync._messages import (
     LockQueued,
     ReleaseLock,
 )
+from microos.sync._state_machine import LockStateMachine
 from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.heap_coroutine import Parked
 from tests.sim.host import Host
@@ -206,7 +206,7 @@ class Agent:
         self._history.append(operation)
         if await self._is_confirmed():
             operation.returned_ns = self._sim.now
-            operation.index = self.member.machines.applied
+            operation.index = self.member.state_machines.applied
             operation.version = self._version(name)
 
     async def _lock(self, client: str, name: str, session: NodeSession) -> None:
@@ -218,7 +218,7 @@ class Agent:
         self.host.clock.call_at(self._now() + self._timeout, granted.resume)
         acquire = encode(AcquireLock(NAMESPACE, name, owner, waits))
         result = await self._do(Kind.ACQUIRE, client, name, sync.NUMBER, acquire)
-        response = None if result is None else LockMachine.decode_result(result)
+        response = None if result is None else LockStateMachine.decode_result(result)
         if isinstance(response, LockAcquired):
             granted.resume(response.token)
         is_open = response is None or isinstance(response, LockAcquired | LockQueued)
@@ -240,12 +240,12 @@ class Agent:
             release = encode(ReleaseLock(NAMESPACE, name, owner, self.held.pop(name)))
             await self._do(Kind.RELEASE, client, name, sync.NUMBER, release)
 
-    def _on_event(self, machine: int, event: object) -> None:
-        if machine != sync.NUMBER:
+    def _on_event(self, state_machine: int, event: object) -> None:
+        if state_machine != sync.NUMBER:
             return
         if isinstance(event, LockGranted):
             self._granted(event.name, event.session, event.owner, event.token)
-        elif isinstance(event, MachineRestored):
+        elif isinstance(event, StateMachineRestored):
             for info in self.member.locks.owners():
                 self._granted(info.name, info.session, info.owner, info.token)
 
@@ -255,20 +255,22 @@ class Agent:
 
     # Commands and reads.
 
-    async def submit(self, machine: int, body: bytes) -> bytes:
+    async def submit(self, state_machine: int, body: bytes) -> bytes:
         """Commit a command on behalf of the node and return its result.
 
         Raises:
             UncertainError: If the outcome is unknown.
         """
         client = f"{self.host.name}.{self.host.boot}.node"
-        result = await self._do(Kind.NODE, client, f"machine {machine}", machine, body)
+        result = await self._do(
+            Kind.NODE, client, f"state machine {state_machine}", state_machine, body
+        )
         if result is None:
             raise UncertainError("the command timed out")
         return result
 
     async def _do(
-        self, kind: Kind, client: str, name: str, machine: int, body: bytes
+        self, kind: Kind, client: str, name: str, state_machine: int, body: bytes
     ) -> bytes | None:
         """Commit a command in the session, record it in the history and return its result."""
         session = self.session
@@ -277,7 +279,7 @@ class Agent:
         sequence = session.begin()
         operation = Operation(kind, client, name, self._sim.now, session.id, sequence)
         self._history.append(operation)
-        command = LogCommand(machine, session.id, sequence, session.acknowledged, body)
+        command = LogCommand(state_machine, session.id, sequence, session.acknowledged, body)
         # An abandoned release would leave the lock taken until the session ends.
         is_patient = kind in (Kind.RELEASE, Kind.CANCEL)
         result = await self._commit(command, inf if is_patient else self._timeout)
@@ -324,7 +326,7 @@ class Agent:
             return
         if self.term_led() != term or session in self._expiring:
             return
-        if session in self.member.machines.sessions():
+        if session in self.member.state_machines.sessions():
             self._heard[session] = max(self._heard.get(session, -inf), arrived)
             self._send(sender, KeepAliveAck(session, message.sent))
 
@@ -338,7 +340,11 @@ class Agent:
         """Return the term that this member leads, once it has applied an entry of that term."""
         raft, term = self.member.raft, None
         if raft is not None and raft.role is ElectionRole.LEADER:
-            term = raft.term if raft.log.term(self.member.machines.applied) == raft.term else None
+            term = (
+                raft.term
+                if raft.log.term(self.member.state_machines.applied) == raft.term
+                else None
+            )
         if term != self._term:
             self._term, self._heard, self._expiring = term, {}, {}
         return term
@@ -353,7 +359,7 @@ class Agent:
                 continue
             assert self.member.consensus is not None
             now, due = self._now(), []
-            for session, info in self.member.machines.sessions().items():
+            for session, info in self.member.state_machines.sessions().items():
                 heard = self._heard.setdefault(session, now)
                 if now >= heard + info.ttl and session not in self._expiring:
                     due.append(session)

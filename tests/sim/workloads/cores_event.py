@@ -12,20 +12,20 @@ from math import inf
 from microos._base.codec import Decoder, encode
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import UncertainError
-from microos.event import _group_machine as group_machine
-from microos.event import _machine as machine
+from microos.event import _group_state_machine as group_state_machine
+from microos.event import _state_machine as event_state_machine
 from microos.event._chunk import EventChunk, EventFilter
 from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
-from microos.event._group_machine import Command, CommitOffsets, JoinGroup, LeaveGroup
-from microos.event._machine import (
+from microos.event._group_state_machine import Command, CommitOffsets, JoinGroup, LeaveGroup
+from microos.event._record import EventRecord, decode_record
+from microos.event._state_machine import (
     ClosedChunk,
-    EventMachine,
+    EventStateMachine,
     PublishEvents,
     PublishResult,
     SetRetention,
 )
-from microos.event._record import EventRecord, decode_record
-from microos.raft.machine import CommandRejected
+from microos.raft.state_machine import CommandRejected
 from microos.testing._sim.simulation import MILLISECOND, SECOND, exponential
 from tests.sim.checkers.events import EventChecker
 from tests.sim.layer import Layer
@@ -64,7 +64,7 @@ class EventUsers:
         events: EventWorkloadConfig,
         agent: Agent,
         checker: EventChecker,
-        archive: EventMachine,
+        archive: EventStateMachine,
     ) -> None:
         self.events = events
         self.agent = agent
@@ -83,7 +83,7 @@ class EventUsers:
 
     async def _publish_orders(self) -> None:
         keep = SetRetention(self.events.keep_seconds, self.events.keep_bytes)
-        await self.submit(machine.NUMBER, encode(keep))
+        await self.submit(event_state_machine.NUMBER, encode(keep))
         for number in count():
             await self._wait(self.events.think_ns)
             if self.sim.now >= self._stop:
@@ -98,8 +98,10 @@ class EventUsers:
 
     async def publish(self, record: EventRecord) -> None:
         """Publish an event, retrying until the outcome is known."""
-        data = await self.submit(machine.NUMBER, encode(PublishEvents((encode(record),))))
-        response = machine.EventMachine.decode_result(data)
+        data = await self.submit(
+            event_state_machine.NUMBER, encode(PublishEvents((encode(record),)))
+        )
+        response = event_state_machine.EventStateMachine.decode_result(data)
         if isinstance(response, PublishResult):
             self.checker.acknowledged(record.topic, record.id, response.positions[0])
 
@@ -189,7 +191,7 @@ class Consumer:
                 core.revoke(number)
 
     @property
-    def _member(self) -> group_machine.ConsumerId:
+    def _member(self) -> group_state_machine.ConsumerId:
         return self._session.id, self._number
 
     def _read(self) -> None:
@@ -216,12 +218,12 @@ class Consumer:
 
     async def _submit(
         self, command: Command
-    ) -> group_machine.GroupCommandApplied | CommandRejected | None:
+    ) -> group_state_machine.GroupCommandApplied | CommandRejected | None:
         """Commit a command in the session; return None if the session is lost."""
         while not self._session.lost:
             try:
-                data = await self._users.agent.submit(group_machine.NUMBER, encode(command))
-                return group_machine.GroupMachine.decode_result(data)
+                data = await self._users.agent.submit(group_state_machine.NUMBER, encode(command))
+                return group_state_machine.GroupStateMachine.decode_result(data)
             except UncertainError:
                 await self._host.wait(RETRY_DELAY)
         return None

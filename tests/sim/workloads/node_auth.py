@@ -125,7 +125,7 @@ class AuthUsers:
             token = await self._auth.logins.refresh("web", login.refresh)
             self._checker.refreshed(login.refresh)
             return self._keep(login, token)
-        self._checker.ended(login.access, self._auth._machine.revision)
+        self._checker.ended(login.access, self._auth._state_machine.revision)
         return None
 
     def _keep(self, login: Login, token: Token) -> Login:
@@ -142,4 +142,4 @@ class AuthUsers:
             with suppress(UnauthorizedError):
                 self._auth._issuer.tokens.verify(token)
                 accepted.append(token)
-        self._checker.accepted(self._node.name, self._auth._machine.revision, accepted)
+        self._checker.accepted(self._node.name, self._auth._state_machine.revision, accepted)

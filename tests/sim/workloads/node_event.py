@@ -148,7 +148,7 @@ class EventUsers:
 
 def _session_of(node: Node, key: int) -> NodeSession | None:
     """Return the session of this node that owns the partition of a key."""
-    partition = node.events._parts.consumer_groups.machine.groups[GROUP].partitions[
+    partition = node.events._parts.consumer_groups.state_machine.groups[GROUP].partitions[
         key % PARTITIONS
     ]
     group = node._kernel.log.group

@@ -1,6 +1,6 @@
 """How a node uses the Raft group without belonging to it.
 
-    member ── feed: a snapshot, then each applied entry ─▶ the client's machines ─▶ features
+    member ── feed: a snapshot, then each applied entry ─▶ the client's state machines ─▶ features
            ◀── commands and read barriers ────────────────
 
 A client (`settings.client`) has no log and no vote, but it does hold the replicated state, so it
@@ -84,7 +84,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import LogCommand, RaftEntry
 from microos.raft.sessions import CLUSTER_VERSION
 
@@ -212,7 +212,7 @@ class ClientGroup:
         )
         self._parts = parts
         self._calls = parts.transport.calls
-        self._registry = registry = parts.machines
+        self._registry = registry = parts.state_machines
         self._begin_log = begin_log
         self._full_snapshot: tuple[FeedSnapshotChunk, list[bytes]] | None = None
         """The full snapshot that this node's log will start from."""
@@ -220,7 +220,7 @@ class ClientGroup:
         """The earliest time at which this node may try to create a log."""
         self._has_ended = False
         self._origin = StateOrigin(parts, on_cluster)
-        self.machines = CompositeMachine(
+        self.state_machines = CompositeStateMachine(
             1, [m for m in registry.all if m.number not in registry.members_only]
         )
         self.leader: NodeId | None = None
@@ -250,12 +250,12 @@ class ClientGroup:
         self._has_other_members = len(parts.members.with_log()) > 1
         """Whether there is a choice of members to follow. Any thread may read this."""
         self._visible = Index(0)
-        """The last index whose effects other threads can rely on, unlike `machines.applied`."""
+        """The last index whose effects other threads can rely on. `applied` may be ahead."""
         self._in_flight: dict[object, None] = {}
         """The calls to the member, from any thread."""
         self._tokens = ViewTokens(parts.access, parts.local.is_untrusted)
-        self.sessions = sessions or SessionManager(parts, self, self.machines)
-        self.sessions.move(self, self.machines)
+        self.sessions = sessions or SessionManager(parts, self, self.state_machines)
+        self.sessions.move(self, self.state_machines)
 
     # Following a member.
 
@@ -305,16 +305,16 @@ class ClientGroup:
     @property
     def _is_added(self) -> bool:
         """Whether this observer has been added to the group, and should now create a log."""
-        members = self.machines.configuration.members()
+        members = self.state_machines.configuration.members()
         may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
         return may_begin and not self._needs_snapshot and self._parts.local.node_id in members
 
     def continue_from(self, position: FeedRequest) -> None:
         """Take over a former member's position, so that the first stream checks its history."""
         self._origin.cluster = position.cluster
-        self.machines.epoch = position.epoch
-        self.machines.applied = position.index
-        self.machines.tenures = () if position.tenure is None else (position.tenure,)
+        self.state_machines.epoch = position.epoch
+        self.state_machines.applied = position.index
+        self.state_machines.tenures = () if position.tenure is None else (position.tenure,)
 
     def end(self) -> None:
         """Wake all waiters, because this node has become a member of the group."""
@@ -341,7 +341,7 @@ class ClientGroup:
             at_caller=True,
         )
 
-        position = position_of(self._origin.cluster, self.machines)
+        position = position_of(self._origin.cluster, self.state_machines)
         follow = encode(
             replace(position, needs_all=self._is_added, needs_snapshot=self._needs_snapshot)
         )
@@ -445,7 +445,7 @@ class ClientGroup:
                     raise
                 continue  # The response is queued behind a very large entry.
             index = decode_index(reply.body)
-            while self.machines.applied < index:
+            while self.state_machines.applied < index:
                 stalls_at = max(started, stream.received_at) + STALL_TIMEOUT
                 if self._clock.now() >= stalls_at:
                     raise UnavailableError("the state stream from the member has stalled")
@@ -498,36 +498,36 @@ class ClientGroup:
                     if size > limits.SNAPSHOT_MAX:
                         raise RemoteProtocolError("the snapshot exceeds the size limit")
                     if message.is_last and message.mark is not None:
-                        if not self._is_added or message.mark.index < self.machines.applied:
+                        if not self._is_added or message.mark.index < self.state_machines.applied:
                             raise RemoteProtocolError("received an unexpected full snapshot")
-                        CompositeMachine(1, self._parts.machines.all).check_snapshot(
+                        CompositeStateMachine(1, self._parts.state_machines.all).check_snapshot(
                             message.mark, chunks
                         )
                         self._full_snapshot = message, chunks
                         return
                     if message.is_last:
-                        before = self._origin.cluster, self.machines.epoch
+                        before = self._origin.cluster, self.state_machines.epoch
                         if (
                             not (self._needs_snapshot or self._parts.local.is_untrusted)
                             and before == (message.cluster, message.epoch)
-                            and message.index <= self.machines.applied
+                            and message.index <= self.state_machines.applied
                         ):
                             chunks, size = [], 0  # Piggybacked entries have overtaken it.
                             continue
-                        self.machines.epoch = message.epoch
+                        self.state_machines.epoch = message.epoch
                         self._needs_snapshot = True
                         if self._parts.local.is_untrusted:
-                            events = self.machines.load_views(chunks, expand)
+                            events = self.state_machines.load_views(chunks, expand)
                             self._tokens.loaded = token
                         else:
-                            self.machines.restore(chunks)
-                            events = self.machines.restored()
+                            self.state_machines.restore(chunks)
+                            events = self.state_machines.restored()
                         self._needs_snapshot = False
                         chunks, size = [], 0
                         self._origin.loaded(message.cluster)
                         self._has_state.set()
-                        for machine, event in events:
-                            self._parts.machines.dispatch(machine, event)
+                        for state_machine, event in events:
+                            self._parts.state_machines.dispatch(state_machine, event)
                 case FeedEntries():
                     if self._needs_snapshot:
                         raise RemoteProtocolError("expected a snapshot, got entries")
@@ -536,7 +536,7 @@ class ClientGroup:
                         self.requests.cancel(keep=member)
                     self._origin.pin()
                     self._apply_entries(message.entries)
-                    if self.machines.applied >= read_index:
+                    if self.state_machines.applied >= read_index:
                         self.freshness.confirm(probed_at)
                     self.stream.leader = message.leader or None
                     hides_leader = self.stream.is_lagging and not self._is_added
@@ -549,7 +549,7 @@ class ClientGroup:
             self._report_applied()
 
     def _report_applied(self) -> None:
-        self._visible = Index(0) if self._needs_snapshot else self.machines.applied
+        self._visible = Index(0) if self._needs_snapshot else self.state_machines.applied
         self._applied_moved.unpark_all()
 
     def _abandon_history(self, notice: FeedHistoryReplaced) -> None:
@@ -557,22 +557,25 @@ class ClientGroup:
         self._needs_snapshot = True
         self.source = None
         self.freshness.reset()
-        if self._origin.abandon(notice, self.machines):
+        if self._origin.abandon(notice, self.state_machines):
             self.sessions.end()
 
     def _apply_entries(self, entries: Sequence[RaftEntry]) -> None:
         for entry in entries:
-            if entry.index > self.machines.applied:  # The stream can repeat piggybacked entries.
+            if (
+                entry.index > self.state_machines.applied
+            ):  # The stream can repeat piggybacked entries.
                 self._check_cluster_version()
-                self.machines.check_next(entry)
-                for machine, event in self.machines.apply(entry).events:
-                    self._parts.machines.dispatch(machine, event)
+                self.state_machines.check_next(entry)
+                for state_machine, event in self.state_machines.apply(entry).events:
+                    self._parts.state_machines.dispatch(state_machine, event)
 
     def _check_cluster_version(self) -> None:
-        if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
+        if self._begin_log is not None and self.state_machines.cluster_version > CLUSTER_VERSION:
             raise UnavailableError(
-                f"the cluster is at version {self.machines.cluster_version}, but this release of "
-                f"microos only supports versions up to {CLUSTER_VERSION}; upgrade this node"
+                f"the cluster is at version {self.state_machines.cluster_version}, but this "
+                f"release of microos only supports versions up to {CLUSTER_VERSION}; "
+                "upgrade this node"
             )
 
     async def wait_caught_up(self) -> None:
@@ -660,7 +663,7 @@ class ClientGroup:
             False if the deadline expires, or if the `history` that has the entry is replaced.
         """
         following, give_up_at = self._following, self._clock.now() + self.stream.timeout
-        while self.machines.applied < index or self._tokens.loaded != self._tokens.current:
+        while self.state_machines.applied < index or self._tokens.loaded != self._tokens.current:
             if self._has_ended or history != self._registry.history:
                 return False
             if self._tokens.requested != self._tokens.current and self.source is not None:
@@ -698,7 +701,7 @@ class ClientGroup:
         # Concurrent responses would all carry the same entries, so the stream is cheaper. A data
         # path couldn't apply them at all.
         wants_entries = not (self._in_flight or batch.is_on_path)
-        applied = self.machines.applied if wants_entries else Index(0)
+        applied = self.state_machines.applied if wants_entries else Index(0)
         body = encode(CommitRequest([encode(each) for each in batch.commands], applied))
         commit.give_up_at = self._clock.now() + self.stream.timeout
         until = min(batch.deadline, commit.give_up_at)
@@ -809,7 +812,7 @@ class ClientGroup:
         )
 
     def status(self) -> RaftStatus:
-        applied = self.machines.applied
+        applied = self.state_machines.applied
         role = "client" if self._parts.local.settings.client else "observer"
         return RaftStatus(role, 0, applied, applied, applied)
 

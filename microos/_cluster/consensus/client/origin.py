@@ -8,7 +8,7 @@ from microos._base.types import pack_position
 from microos._cluster.consensus.feed.protocol import FeedHistoryReplaced
 from microos._cluster.consensus.parts import GroupParts
 from microos._telemetry.log_record import log_event
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 
 
 class StateOrigin:
@@ -19,13 +19,13 @@ class StateOrigin:
     """
 
     def __init__(self, parts: GroupParts, on_cluster: Callable[[bytes], None]) -> None:
-        self._registry = parts.machines
+        self._registry = parts.state_machines
         self._telemetry = parts.telemetry
         self._on_cluster = on_cluster
         self.cluster = b""
         """The cluster's ID, or empty until there is a state."""
-        self.history = parts.machines.history
-        """The value of `MachineRegistry.history` that the state belongs to."""
+        self.history = parts.state_machines.history
+        """The value of `StateMachineRegistry.history` that the state belongs to."""
         self._is_pinned = False
         self._notice: FeedHistoryReplaced | None = None
         """The notice that the history was replaced, until the new state has been loaded."""
@@ -42,8 +42,8 @@ class StateOrigin:
             self._is_pinned = False
             self._on_cluster(b"")
 
-    def abandon(self, notice: FeedHistoryReplaced, machines: CompositeMachine) -> bool:
-        """Record and log that the history of `machines` was replaced. Return whether that is news.
+    def abandon(self, notice: FeedHistoryReplaced, state_machines: CompositeStateMachine) -> bool:
+        """Record and log that the state's history was replaced. Return whether that is news.
 
         A notice is repeated if a stream ends before its snapshot is complete.
         """
@@ -51,7 +51,7 @@ class StateOrigin:
             return False
         self._notice = notice
         is_same_cluster = notice.cluster == self.cluster
-        is_later_epoch = is_same_cluster and notice.epoch > machines.epoch
+        is_later_epoch = is_same_cluster and notice.epoch > state_machines.epoch
         if is_later_epoch:
             reason = "the cluster was recovered, or restored from a backup"
         elif is_same_cluster:
@@ -67,7 +67,7 @@ class StateOrigin:
             "warning",
             "node.history_replaced",
             reason=reason,
-            applied=machines.applied,
+            applied=state_machines.applied,
         )
         return True
 

@@ -47,7 +47,7 @@ from microos._storage.snapshot import (
 from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberFile
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import (
     Configuration,
     HardState,
@@ -56,7 +56,7 @@ from microos.raft.entry import (
     PersistToken,
     SnapshotMark,
 )
-from microos.raft.machine import StateMachine
+from microos.raft.state_machine import StateMachine
 
 if TYPE_CHECKING:
     from microos._storage.wal import WriteAheadLog
@@ -179,16 +179,16 @@ class NodeFiles:
         await self._begin(log.wal, hard_state, mark, state)
         return OpenLog(cluster.epoch, log.wal, RaftLog((), mark), hard_state, tuple(state))
 
-    async def begin_epoch(self, epoch: int, machines: CompositeMachine) -> OpenLog:
+    async def begin_epoch(self, epoch: int, state_machines: CompositeStateMachine) -> OpenLog:
         """Start a new cluster epoch from the given state, with this node as the only voter.
 
         The switch is atomic: after a crash, the node restarts in either the old epoch or the new
         one.
         """
         voters = (self.identity.node_id,)
-        configuration = machines.configuration = Configuration(voters=voters)
-        mark = SnapshotMark(machines.applied, Term(1), configuration, machines.time)
-        state = encode_snapshot(mark, machines.snapshot())
+        configuration = state_machines.configuration = Configuration(voters=voters)
+        mark = SnapshotMark(state_machines.applied, Term(1), configuration, state_machines.time)
+        state = encode_snapshot(mark, state_machines.snapshot())
         with wrap_os_errors(FIRST_STATE):
             await replace_file(self._disk, FIRST_STATE, [state])
         return await self.join(InitialCluster(self.identity.cluster, epoch, voters))
@@ -233,9 +233,9 @@ class NodeFiles:
                 data = await read_file(self._disk, FIRST_STATE)
             return decode_snapshot(data, FIRST_STATE)
         mark = cluster.mark()
-        machines = CompositeMachine(cluster.epoch, ())
-        machines.begin(mark)
-        return mark, tuple(machines.snapshot())
+        state_machines = CompositeStateMachine(cluster.epoch, ())
+        state_machines.begin(mark)
+        return mark, tuple(state_machines.snapshot())
 
 
 def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> DirectoryIdentity:
@@ -243,13 +243,13 @@ def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> D
     return DirectoryIdentity(node_id=node_id, cluster=cluster, epoch=epoch, label=label)
 
 
-async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMachine:
+async def replay(log: OpenLog, state_machines: Sequence[StateMachine]) -> CompositeStateMachine:
     """Restore the snapshot, apply all committed entries, and return the state machines.
 
     Call this before the node joins the Raft group, because a long replay would delay heartbeats.
     Events emitted during the replay are discarded, since they predate the restart.
     """
-    state = CompositeMachine(log.epoch, machines)
+    state = CompositeStateMachine(log.epoch, state_machines)
     if size := sum(map(len, log.snapshot)):
         state.restore(log.snapshot)
         # Free the snapshot, which may be large, because `log` outlives this call.

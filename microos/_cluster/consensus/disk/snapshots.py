@@ -18,7 +18,7 @@ from microos._storage.snapshot import RELEASE_MEMORY_ABOVE, drop_older, write_sn
 from microos._storage.wal import WriteAheadLog
 from microos._telemetry.log_record import log_event
 from microos.errors import StorageError
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.entry import SnapshotMark
 from microos.raft.log import entry_size
@@ -32,7 +32,7 @@ class RaftSnapshots:
     """One member's snapshot files: those that it takes, and those that the leader sends.
 
     Args:
-        save_files: Writes the files that the machines' current state refers to.
+        save_files: Writes the files that the state machines' current state refers to.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class RaftSnapshots:
         settings: RaftSettings,
         raft: Raft,
         wal: WriteAheadLog,
-        machines: CompositeMachine,
+        state_machines: CompositeStateMachine,
         save_files: Callable[[], Awaitable[None]] | None,
     ) -> None:
         self._runtime = runtime
@@ -49,7 +49,7 @@ class RaftSnapshots:
         self._settings = settings
         self._raft = raft
         self._wal = wal
-        self._machines = machines
+        self._state_machines = state_machines
         self._save_files = save_files
         self._mark = raft.log.mark
         """The position of the newest snapshot on disk."""
@@ -65,7 +65,9 @@ class RaftSnapshots:
         self.readers: dict[object, Callable[[], Index]] = {}
         """For each state stream, a function that returns the next entry that it needs."""
         since_mark = Index(self._mark.index + 1 if self._mark else 1)
-        self.bytes_since_mark = sum(map(entry_size, raft.log.slice(since_mark, machines.applied)))
+        self.bytes_since_mark = sum(
+            map(entry_size, raft.log.slice(since_mark, state_machines.applied))
+        )
 
     def attach(self, nursery: trio.Nursery, schedule_turn: Callable[[], None]) -> None:
         """Set the nursery for snapshot tasks, and the callback that schedules a driver turn."""
@@ -74,7 +76,7 @@ class RaftSnapshots:
 
     def take_if_due(self, *, is_disk_full: bool) -> None:
         """Start a snapshot if the log has reached its size threshold, or to free up a full disk."""
-        since = self._machines.applied - (self._mark.index if self._mark else 0)
+        since = self._state_machines.applied - (self._mark.index if self._mark else 0)
         if not self._snapshotting and (
             since >= self._settings.snapshot_after_entries
             or self.bytes_since_mark >= self._settings.snapshot_after_bytes
@@ -102,13 +104,15 @@ class RaftSnapshots:
 
     async def _write_snapshot(self) -> None:
         """Write a snapshot of the current state, then discard the log entries that it covers."""
-        applied = self._machines.applied
+        applied = self._state_machines.applied
         size = self.bytes_since_mark
         term = self._raft.log.term(applied)
         if term is None or self._raft.log.pending is not None:
             return  # A received snapshot is about to replace the log and the state.
-        mark = SnapshotMark(applied, term, self._machines.configuration, self._machines.time)
-        state = self._machines.snapshot_lazily()
+        mark = SnapshotMark(
+            applied, term, self._state_machines.configuration, self._state_machines.time
+        )
+        state = self._state_machines.snapshot_lazily()
         if self._save_files is not None:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)

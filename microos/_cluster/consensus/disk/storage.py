@@ -18,7 +18,7 @@ from microos._storage.files import CorruptionError
 from microos._storage.wal import WriteAheadLog
 from microos._telemetry.log_record import log_event
 from microos.errors import LimitError, StorageError, UnavailableError
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.entry import PersistBatch
 from microos.raft.replication import INFLIGHT_BYTES_MAX
@@ -36,7 +36,7 @@ class RaftStorage:
 
     Args:
         on_status: Called when `status` changes.
-        save_files: Writes the files that the machines' current state refers to.
+        save_files: Writes the files that the state machines' current state refers to.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class RaftStorage:
         settings: RaftSettings,
         raft: Raft,
         wal: WriteAheadLog,
-        machines: CompositeMachine,
+        state_machines: CompositeStateMachine,
         *,
         on_status: Callable[[StorageStatus], None],
         save_files: Callable[[], Awaitable[None]] | None = None,
@@ -62,7 +62,7 @@ class RaftStorage:
         self._latencies: deque[tuple[float, float]] = deque(maxlen=LATENCY_SAMPLES)
         """When each of the latest log writes ended, and how long it took."""
         self.unwritten: list[PersistBatch] = []
-        self.snapshots = RaftSnapshots(runtime, settings, raft, wal, machines, save_files)
+        self.snapshots = RaftSnapshots(runtime, settings, raft, wal, state_machines, save_files)
         self.status: StorageStatus = "ok"
         self.failure = ""
         """Why `status` isn't `ok`."""

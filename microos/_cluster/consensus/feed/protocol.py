@@ -10,7 +10,7 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.types import INDEX_BITS, Index, NodeId
 from microos.errors import RemoteProtocolError
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import RaftEntry, SnapshotMark
 from microos.raft.lineage import Tenure, tenure_at
 
@@ -66,10 +66,10 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
     """Whether the client's state is unusable. Its position then only identifies its history."""
 
 
-def position_of(cluster: bytes, machines: CompositeMachine) -> FeedRequest:
-    """Return the request that resumes after the last entry that `machines` have applied."""
-    tenure = tenure_at(machines.tenures, machines.applied)
-    return FeedRequest(cluster, machines.epoch, machines.applied, tenure=tenure)
+def position_of(cluster: bytes, state_machines: CompositeStateMachine) -> FeedRequest:
+    """Return the request that resumes after the last entry that `state_machines` have applied."""
+    tenure = tenure_at(state_machines.tenures, state_machines.applied)
+    return FeedRequest(cluster, state_machines.epoch, state_machines.applied, tenure=tenure)
 
 
 class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -128,19 +128,19 @@ ViewDelta = list[bytes | tuple[int, int]]
 _decode_delta: Decoder[ViewDelta] = Decoder(ViewDelta)
 
 
-def expand_view(views: dict[int, bytes], machine: int, delta: bytes) -> bytes:
-    """Apply an encoded `ViewDelta` to a machine's entry in `views`, and return the new view.
+def expand_view(views: dict[int, bytes], state_machine: int, delta: bytes) -> bytes:
+    """Apply an encoded `ViewDelta` to a state machine's entry in `views`, and return the new view.
 
     Raises:
         RemoteProtocolError: If the delta is malformed.
     """
-    previous, view = views.get(machine, b""), bytearray()
+    previous, view = views.get(state_machine, b""), bytearray()
     for part in _decode_delta(delta):
         view += part if isinstance(part, bytes) else previous[part[0] : part[1]]
         if len(view) > limits.SNAPSHOT_MAX:
             raise RemoteProtocolError("the view exceeds the size limit")
-    views[machine] = bytes(view)
-    return views[machine]
+    views[state_machine] = bytes(view)
+    return views[state_machine]
 
 
 FeedResponse = FeedSnapshotChunk | FeedEntries | FeedHistoryReplaced

@@ -71,11 +71,11 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import EntryKind, InitialCluster, RaftEntry, SnapshotMark, decode_command
 from microos.raft.lineage import first_replaced, tenure_at
 from microos.raft.log import entry_size
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 
 FEED_WAIT = 1.0
 """Seconds to delay members-only entries, so that they can be batched with client-visible ones."""
@@ -119,9 +119,9 @@ class _StreamProgress(msgspec.Struct):
 class _SharedSnapshot:
     """A snapshot of the replicated state that is shared between concurrent streams."""
 
-    def __init__(self, machines: CompositeMachine, chunks: list[bytes]) -> None:
-        self.epoch = machines.epoch
-        self.index = machines.applied
+    def __init__(self, state_machines: CompositeStateMachine, chunks: list[bytes]) -> None:
+        self.epoch = state_machines.epoch
+        self.index = state_machines.applied
         self.chunks = chunks
 
 
@@ -129,8 +129,8 @@ class StateStreamer:
     """Serves the clients and observers that follow this member."""
 
     def __init__(self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder) -> None:
-        local, calls, machines = parts.local, parts.transport.calls, parts.machines
-        self._registry = machines
+        local, calls, state_machines = parts.local, parts.transport.calls, parts.state_machines
+        self._registry = state_machines
         self._access = parts.access
         self._gateway = parts.gateway
         self._local = local
@@ -138,7 +138,7 @@ class StateStreamer:
         self._failover_timeout = parts.transport.links.timeouts.failover
         self._log = log
         self._finder = finder
-        self._members_only = machines.members_only
+        self._members_only = state_machines.members_only
         self._streams = CancelScopes()
         self._progress: dict[NodeId, _StreamProgress] = {}
         """The progress of each follower's newest stream."""
@@ -211,17 +211,19 @@ class StateStreamer:
         session = SessionId(command.session)
         with on_behalf_of(None):
             group = await self._log.wait_member(call.deadline)
-            if session and session not in group.machines.sessions():
+            if session and session not in group.state_machines.sessions():
                 await group.barrier(call.deadline)  # It may have been opened on another member.
-        if session and session not in group.machines.sessions():
-            expired = group.machines.cached_result(session, command.sequence)
+        if session and session not in group.state_machines.sessions():
+            expired = group.state_machines.cached_result(session, command.sequence)
             return encode(CommitResponse(self._flush(group, call.caller), [expired or b""]))
         group.guard.check_untrusted(command, call.caller)
-        if command.machine:
-            machine = next((m for m in self._registry.all if m.number == command.machine), None)
-            if not isinstance(machine, TypedMachine):
-                self._access.reject(f"state machine {command.machine}", "it doesn't exist")
-            machine.authorize_encoded(command.body, self._access)
+        if command.state_machine:
+            state_machine = next(
+                (m for m in self._registry.all if m.number == command.state_machine), None
+            )
+            if not isinstance(state_machine, TypedStateMachine):
+                self._access.reject(f"state machine {command.state_machine}", "it doesn't exist")
+            state_machine.authorize_encoded(command.body, self._access)
         with on_behalf_of(None):
             result = await group.submit_for_another(data, call)
         return encode(CommitResponse(self._flush(group, call.caller), [result]))
@@ -271,7 +273,7 @@ class StateStreamer:
             # The joining node's Raft log must include any entries that it previously acknowledged.
             await group.barrier(self._clock.now() + self._failover_timeout)
         replaced = await self._check_history(group, follow)
-        can_resume = replaced is None and tenure_at(group.machines.tenures, follow.index)
+        can_resume = replaced is None and tenure_at(group.state_machines.tenures, follow.index)
         position = follow.index if can_resume and not follow.needs_snapshot else Index(0)
         results = call.streams.results
         with self._open_stream(registered_id(call.caller)):
@@ -295,7 +297,9 @@ class StateStreamer:
                     else:
                         client = await self._gateway.authenticate(call)
                         messages = self._next_views(group, views, client, leader)
-                    stream.wanted = group.machines.applied  # A batch can span several messages.
+                    stream.wanted = (
+                        group.state_machines.applied
+                    )  # A batch can span several messages.
                     for message, after in messages:
                         if isinstance(message, FeedSnapshotChunk):
                             stream.snapshot = message.index
@@ -320,30 +324,30 @@ class StateStreamer:
         Raises:
             UnavailableError: If this member can't tell, because it may be the one that is behind.
         """
-        if not follow.cluster or self._includes(group.machines, follow):
+        if not follow.cluster or self._includes(group.state_machines, follow):
             return None
         # The follower only applies committed entries. After a read barrier, this member has all of
         # those too, unless the cluster has lost them.
         await group.barrier(self._clock.now() + self._failover_timeout)
-        machines, cluster = group.machines, self._local.cluster_id
-        if self._includes(machines, follow):
+        state_machines, cluster = group.state_machines, self._local.cluster_id
+        if self._includes(state_machines, follow):
             return None
         if follow.cluster != cluster:
-            return FeedHistoryReplaced(cluster, machines.epoch, Index(1))
+            return FeedHistoryReplaced(cluster, state_machines.epoch, Index(1))
         # The voters of an epoch that has just ended still form a majority for a moment.
-        ours = InitialCluster(cluster, machines.epoch)
-        if follow.epoch > machines.epoch and self._finder.in_later_epoch(ours):
+        ours = InitialCluster(cluster, state_machines.epoch)
+        if follow.epoch > state_machines.epoch and self._finder.in_later_epoch(ours):
             raise UnavailableError("this member has yet to join the client's cluster epoch")
-        forked_at = first_replaced(machines.tenures, follow.tenure)
-        return FeedHistoryReplaced(cluster, machines.epoch, forked_at)
+        forked_at = first_replaced(state_machines.tenures, follow.tenure)
+        return FeedHistoryReplaced(cluster, state_machines.epoch, forked_at)
 
-    def _includes(self, machines: CompositeMachine, follow: FeedRequest) -> bool:
+    def _includes(self, state_machines: CompositeStateMachine, follow: FeedRequest) -> bool:
         """Return whether this member has applied the same entries as a follower, if not more."""
-        if (follow.cluster, follow.epoch) != (self._local.cluster_id, machines.epoch):
+        if (follow.cluster, follow.epoch) != (self._local.cluster_id, state_machines.epoch):
             return False
         # A follower that predates all known tenures is merely far behind, and gets a snapshot.
-        tenure = tenure_at(machines.tenures, follow.index)
-        return follow.index <= machines.applied and tenure in (None, follow.tenure)
+        tenure = tenure_at(state_machines.tenures, follow.index)
+        return follow.index <= state_machines.applied and tenure in (None, follow.tenure)
 
     def _open_stream(self, machine_id: NodeId) -> AbstractContextManager[trio.CancelScope]:
         """Admit a stream. At the limit, the machine with the most streams has to give one up."""
@@ -379,7 +383,7 @@ class StateStreamer:
             if stream.wanted > stream.position:
                 return True
             has_public = consensus.last_public > stream.position
-            return has_public and views.is_urgent(group.machines, stream.position)
+            return has_public and views.is_urgent(group.state_machines, stream.position)
 
         with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
             await consensus.wait_until(is_due)
@@ -392,7 +396,7 @@ class StateStreamer:
         def has_news_after(index: Index) -> bool:
             return self._last_client_entry(group) > index or group.leader != leader
 
-        await wait_until(lambda: group.machines.applied != position or group.leader != leader)
+        await wait_until(lambda: group.state_machines.applied != position or group.leader != leader)
         with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
             await wait_until(lambda: has_news_after(position))
         if stream.piggybacked > position:
@@ -418,7 +422,7 @@ class StateStreamer:
         log = group.consensus.raft.log
         if not position or position + 1 < log.first_index:
             # The requested entries are no longer in memory, so send a snapshot instead.
-            snapshot = self._snapshot_after(position, group.machines, log.first_index)
+            snapshot = self._snapshot_after(position, group.state_machines, log.first_index)
             for chunk in self._chunks(snapshot):
                 yield chunk, snapshot.index if chunk.is_last else position
             yield FeedEntries(leader, ()), snapshot.index
@@ -429,24 +433,26 @@ class StateStreamer:
     def _next_views(
         self, group: MemberGroup, views: ClientViews, client: Actor, leader: NodeId
     ) -> Iterator[tuple[FeedResponse, Index]]:
-        machines = group.machines
-        snapshot = _SharedSnapshot(machines, views.changes(machines, client))
+        state_machines = group.state_machines
+        snapshot = _SharedSnapshot(state_machines, views.changes(state_machines, client))
         messages: list[FeedResponse] = [*self._chunks(snapshot), FeedEntries(leader, ())]
         for message in messages:
             yield message, snapshot.index
 
     def _entries_after(self, group: MemberGroup, position: Index) -> tuple[RaftEntry, ...]:
-        log, applied = group.consensus.raft.log, group.machines.applied
+        log, applied = group.consensus.raft.log, group.state_machines.applied
         entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
         return tuple(map(self._for_client, entries))
 
     def _full_snapshot(self, group: MemberGroup) -> Iterator[FeedSnapshotChunk]:
-        machines = group.machines
-        term = group.consensus.raft.log.term(machines.applied)
+        state_machines = group.state_machines
+        term = group.consensus.raft.log.term(state_machines.applied)
         if term is None:
             raise UnavailableError("this member is waiting for a newer snapshot from the leader")
-        mark = SnapshotMark(machines.applied, term, machines.configuration, machines.time)
-        return self._chunks(_SharedSnapshot(machines, machines.snapshot()), mark)
+        mark = SnapshotMark(
+            state_machines.applied, term, state_machines.configuration, state_machines.time
+        )
+        return self._chunks(_SharedSnapshot(state_machines, state_machines.snapshot()), mark)
 
     def _chunks(
         self, snapshot: _SharedSnapshot, mark: SnapshotMark | None = None
@@ -459,7 +465,7 @@ class StateStreamer:
 
     def _last_client_entry(self, group: MemberGroup) -> Index:
         """Return the index of the last applied entry that must be sent to clients without delay."""
-        log, applied = group.consensus.raft.log, group.machines.applied
+        log, applied = group.consensus.raft.log, group.state_machines.applied
         searched, last, newest, size = self._scan_cache
         if searched is not group or last + 1 < log.first_index:
             last = newest = Index(log.first_index - 1)  # Earlier entries are no longer in memory.
@@ -485,16 +491,16 @@ class StateStreamer:
         return msgspec.structs.replace(entry, data=encode(command))
 
     def _snapshot_after(
-        self, position: Index, machines: CompositeMachine, first: Index
+        self, position: Index, state_machines: CompositeStateMachine, first: Index
     ) -> _SharedSnapshot:
         """Return a snapshot recent enough for the in-memory log to continue from it."""
         snapshot = self._snapshot()
         if (
             snapshot is None
-            or snapshot.epoch != machines.epoch
+            or snapshot.epoch != state_machines.epoch
             or snapshot.index < max(position, first - 1)
         ):
-            chunks = machines.snapshot(self._members_only, hides_results=True)
-            snapshot = _SharedSnapshot(machines, chunks)
+            chunks = state_machines.snapshot(self._members_only, hides_results=True)
+            snapshot = _SharedSnapshot(state_machines, chunks)
             self._snapshot = ref(snapshot)
         return snapshot

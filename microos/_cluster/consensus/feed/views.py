@@ -1,8 +1,8 @@
 """Computes the part of the replicated state that one untrusted client may read.
 
 Log entries can't simply be filtered, because a state machine that misses commands diverges. Such a
-client therefore never applies entries. It receives each machine's `view`, and receives it again
-whenever the view changes because of a command, the policy or the client's token.
+client therefore never applies entries. It receives each state machine's `view`, and receives it
+again whenever the view changes because of a command, the policy or the client's token.
 
 A view is sent as a delta, so that a small write to a large state doesn't saturate a slow link. The
 member cuts each view into blocks at boundaries that depend only on the content, and remembers just
@@ -21,10 +21,10 @@ from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._base.types import Index, NodeId
 from microos._cluster.consensus.feed.protocol import ViewDelta
-from microos._cluster.consensus.machines import MachineRegistry
+from microos._cluster.consensus.state_machines import StateMachineRegistry
 from microos._security.access import Actor, Authorizer, on_behalf_of
-from microos.raft.composite import CompositeMachine
-from microos.raft.machine import TypedMachine
+from microos.raft.composite import CompositeStateMachine
+from microos.raft.state_machine import TypedStateMachine
 
 BLOCK_BYTES = 4 * limits.KIB
 """The average size of a block of small values. A larger value is a block of its own."""
@@ -48,42 +48,46 @@ _decode_values = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 class ClientViews:
     """Tracks the views that one stream has sent."""
 
-    def __init__(self, registry: MachineRegistry, access: Authorizer) -> None:
+    def __init__(self, registry: StateMachineRegistry, access: Authorizer) -> None:
         self._access = access
-        self._machines = [
-            machine
-            for machine in registry.all
-            if isinstance(machine, TypedMachine) and machine.number not in registry.members_only
+        self._state_machines = [
+            state_machine
+            for state_machine in registry.all
+            if isinstance(state_machine, TypedStateMachine)
+            and state_machine.number not in registry.members_only
         ]
         self._inputs: dict[int, object] = {}
-        """What each machine's last view was computed from."""
+        """What each state machine's last view was computed from."""
         self._digests: dict[int, bytes] = {}
         self._blocks: dict[int, dict[bytes, int]] = {}
-        """The offset of each block in each machine's last view, keyed by the block's digest."""
+        """The offset of each block in each state machine's last view, by the block's digest."""
         self._urgent: dict[int, bool] = {}
 
-    def is_urgent(self, machines: CompositeMachine, position: Index) -> bool:
+    def is_urgent(self, state_machines: CompositeStateMachine, position: Index) -> bool:
         """Return whether a change after `position` must not wait for the client's next batch."""
-        changes = machines.changed_at.items()
+        changes = state_machines.changed_at.items()
         return any(index > position and self._urgent.get(number) for number, index in changes)
 
-    def changes(self, machines: CompositeMachine, client: Actor) -> list[bytes]:
-        """Return the chunks that bring the client up to date. Cost: O(changed machines' state)."""
+    def changes(self, state_machines: CompositeStateMachine, client: Actor) -> list[bytes]:
+        """Return the chunks that bring the client up to date.
+
+        Cost: O(size of the state machines that have changed).
+        """
         access, views = self._access, {}
-        for machine in self._machines:
-            number = machine.number
-            changes = machines.changed_at.get(number), machine.view_version
+        for state_machine in self._state_machines:
+            number = state_machine.number
+            changes = state_machines.changed_at.get(number), state_machine.view_version
             inputs = changes, access.policy, access.mode, client
             if self._inputs.get(number) == inputs:
                 continue
             self._inputs[number] = inputs
-            self._urgent[number] = machine.is_urgent_for(client.client)
+            self._urgent[number] = state_machine.is_urgent_for(client.client)
             with on_behalf_of(client):
-                view = encode(machine.view(access))
+                view = encode(state_machine.view(access))
             if (digest := sha256(view).digest()) != self._digests.get(number):
                 delta, self._blocks[number] = view_delta(view, self._blocks.get(number, {}))
                 self._digests[number], views[number] = digest, encode(delta)
-        return machines.view_chunks(NodeId(client.client), views)
+        return state_machines.view_chunks(NodeId(client.client), views)
 
 
 def view_delta(view: bytes, known: dict[bytes, int]) -> tuple[ViewDelta, dict[bytes, int]]:

@@ -8,7 +8,7 @@ from microos._base import limits
 from microos._base.types import NodeId, SessionId, registered_id
 from microos._cluster.runtime import Runtime
 from microos.errors import OverloadedError, RejectedError, RemoteProtocolError, UnauthorizedError
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import LogCommand, decode_command
 from microos.raft.messages import ProposeRequest
 from microos.raft.sessions import CloseSessions, OpenSession, decode_system_command, is_reserved
@@ -27,12 +27,12 @@ class CommandGuard:
     def __init__(
         self,
         runtime: Runtime,
-        machines: CompositeMachine,
+        state_machines: CompositeStateMachine,
         on_foreign: Callable[[NodeId], None] | None = None,
         lacks_log: Callable[[NodeId], bool] = lambda node_id: False,
     ) -> None:
         self._counters = runtime.counters
-        self._machines = machines
+        self._state_machines = state_machines
         self._on_foreign = on_foreign
         self._lacks_log = lacks_log
 
@@ -65,7 +65,7 @@ class CommandGuard:
         if is_reserved(data):
             raise RejectedError("this command is reserved for the leader")
         command = decode_command(data)
-        session = self._machines.sessions().get(SessionId(command.session))
+        session = self._state_machines.sessions().get(SessionId(command.session))
         is_foreign = session is not None and session.node_id != sender
         if is_foreign or (self._on_foreign is not None and not self._may_propose(data, sender)):
             raise RejectedError("the command belongs to another node's session")
@@ -76,14 +76,14 @@ class CommandGuard:
 
         The command's own session must be known, because future session IDs are easy to predict.
         """
-        known = self._machines.sessions()
+        known = self._state_machines.sessions()
         owners = [known[SessionId(command.session)].node_id] if command.session else []
-        if not command.machine:
+        if not command.state_machine:
             match decode_system_command(command.body):
                 case OpenSession(node_id=node_id):
                     owners.append(node_id)
-                    machine = registered_id(client)
-                    held = sum(registered_id(each.node_id) == machine for each in known.values())
+                    machine_id = registered_id(client)
+                    held = sum(registered_id(each.node_id) == machine_id for each in known.values())
                     if held >= limits.CLIENT_SESSIONS_MAX:
                         raise OverloadedError(
                             f"this machine has reached its limit of {held} sessions; try again "
@@ -104,13 +104,13 @@ class CommandGuard:
         """
         command = decode_command(data)
         sessions, owners = [SessionId(command.session)], []
-        if not command.machine:
+        if not command.state_machine:
             match decode_system_command(command.body):
                 case OpenSession(node_id=node_id):
                     owners.append(node_id)
                 case CloseSessions(closed):
                     sessions += closed
-        known = self._machines.sessions()
+        known = self._state_machines.sessions()
         owners += [known[session].node_id for session in sessions if session in known]
-        group = self._machines.configuration.members()
+        group = self._state_machines.configuration.members()
         return all(o == sender or o not in group or self._lacks_log(o) for o in owners)

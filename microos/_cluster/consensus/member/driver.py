@@ -2,7 +2,7 @@
 
     frames, commands, reads ─▶ inbox ─┐          ┌▶ persist ──▶ write ──▶ BatchPersisted ─▶ inbox
     BatchPersisted, EntriesApplied ───┤── turn ──┤▶ messages ─▶ links
-    deadline ─────────────────────────┘          ├▶ committed ▶ machines ─▶ results, events
+    deadline ─────────────────────────┘          ├▶ committed ▶ state machines ─▶ results, events
                                                  └▶ reads, diagnostic events
 
 The driver has three parts: `inbox.py` queues the core's input, `requests.py` holds the commands and
@@ -52,7 +52,7 @@ from microos.errors import (
     StorageError,
     UnavailableError,
 )
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.diagnostics import BecameLeader, LeaderChanged, RaftDiagnostic
 from microos.raft.effects import RaftEffects
@@ -101,7 +101,7 @@ class RaftDriver:
         runtime: Runtime,
         settings: RaftSettings,
         raft: Raft,
-        machines: CompositeMachine,
+        state_machines: CompositeStateMachine,
         storage: RaftStorage,
         guard: CommandGuard,
         *,
@@ -115,11 +115,17 @@ class RaftDriver:
         self._clock = clock = runtime.clock
         self.raft = raft
         self.storage = storage
-        self.inbox = RaftInbox(clock, raft, machines, storage, guard, self._schedule_turn)
+        self.inbox = RaftInbox(clock, raft, state_machines, storage, guard, self._schedule_turn)
         self.requests = RaftRequests(
-            clock, settings, raft, machines, storage, self._schedule_turn, explain_unavailability
+            clock,
+            settings,
+            raft,
+            state_machines,
+            storage,
+            self._schedule_turn,
+            explain_unavailability,
         )
-        self._machines = machines
+        self._state_machines = state_machines
         self._send = send
         self._send_snapshot = send_snapshot
         self._on_event = on_event
@@ -149,7 +155,7 @@ class RaftDriver:
         self._crash: Exception | None = None
         """An exception from a turn that ran in a link's task, which `run` must raise."""
         self._conditions: dict[Waiter[None], Callable[[], bool]] = {}
-        self.last_public = machines.applied
+        self.last_public = state_machines.applied
         """The last applied index that a node other than its submitter may be waiting for."""
         self._nursery: trio.Nursery
 
@@ -188,7 +194,7 @@ class RaftDriver:
             RemoteProtocolError: If this node can't restore the snapshot.
         """
         try:
-            self._machines.check_snapshot(snapshot.message.mark, snapshot.chunks)
+            self._state_machines.check_snapshot(snapshot.message.mark, snapshot.chunks)
         except RemoteProtocolError as error:
             log_event(
                 self._runtime.observe,
@@ -247,7 +253,7 @@ class RaftDriver:
     @property
     def cluster_version(self) -> int:
         """The cluster version, as applied on this node."""
-        return self._machines.cluster_version
+        return self._state_machines.cluster_version
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait until a condition on the applied state or the leader holds.
@@ -397,7 +403,7 @@ class RaftDriver:
         now = self._clock.now()
         if (
             not is_private
-            or announcement.commit > self._machines.applied  # It also covers unknown entries.
+            or announcement.commit > self._state_machines.applied  # It also covers unknown entries.
             or node_id in self._announcements
             or self.inbox.has_proposed(node_id, since=now - self.raft.election_timeout)
         ):
@@ -411,9 +417,9 @@ class RaftDriver:
         if persist.snapshot is not None:
             chunks = self._arrived[persist.snapshot]
             self.storage.snapshots.add_received(persist.snapshot, chunks)
-            self._machines.restore(chunks)
-            for machine, event in self._machines.restored():
-                self._on_event(machine, event)
+            self._state_machines.restore(chunks)
+            for state_machine, event in self._state_machines.restored():
+                self._on_event(state_machine, event)
             self.requests.complete_restored()
             self._report_progress()
             self._check_cluster_version()
@@ -425,7 +431,7 @@ class RaftDriver:
             return
         # Cache the encoding, because followers are often sent identical messages.
         if message != self._last_sent[0]:
-            self._last_sent = message, pack_for_epoch(self._machines.epoch, encode(message))
+            self._last_sent = message, pack_for_epoch(self._state_machines.epoch, encode(message))
         if not self._send(node_id, Channel.RAFT, self._last_sent[1]):
             self.inbox.post(PeerUnreachable(node_id))
 
@@ -437,14 +443,14 @@ class RaftDriver:
         """Apply committed entries, and return whether only their submitters are waiting."""
         is_private = True
         for entry in entries:
-            done = self._machines.apply(entry)
+            done = self._state_machines.apply(entry)
             is_private = is_private and done.is_private
             self.storage.snapshots.bytes_since_mark += entry_size(entry)
             if done.result is not None:
                 self.requests.record_result((done.session, done.sequence), done.result)
-            for machine, event in done.events:
-                self._on_event(machine, event)
-            if self._machines.cluster_version > CLUSTER_VERSION:
+            for state_machine, event in done.events:
+                self._on_event(state_machine, event)
+            if self._state_machines.cluster_version > CLUSTER_VERSION:
                 self._check_cluster_version()
                 return False
         self.inbox.deliver(EntriesApplied(entries[-1].index))
@@ -456,7 +462,7 @@ class RaftDriver:
 
     def _check_cluster_version(self) -> None:
         """Stop this member if the cluster version is higher than this release supports."""
-        cluster_version = self._machines.cluster_version
+        cluster_version = self._state_machines.cluster_version
         if cluster_version > CLUSTER_VERSION:
             self._end(
                 UnavailableError(
@@ -467,7 +473,7 @@ class RaftDriver:
 
     def _report_progress(self, is_private: bool = False) -> None:
         if not is_private:
-            self.last_public = self._machines.applied
+            self.last_public = self._state_machines.applied
         for waiter, condition in list(self._conditions.items()):
             if condition():
                 del self._conditions[waiter]
@@ -486,7 +492,7 @@ class RaftDriver:
     def _end(self, error: Exception) -> None:
         """Stop this member permanently after damage to its log or an unsupported upgrade."""
         reason = str(error)
-        if self._machines.cluster_version <= CLUSTER_VERSION:
+        if self._state_machines.cluster_version <= CLUSTER_VERSION:
             reason = f"storage failure: {reason}; check the disk, and restart the node"
         self.storage.stop(reason)
         self.requests.wake_all()

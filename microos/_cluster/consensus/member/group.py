@@ -34,7 +34,7 @@ from microos._cluster.local_node import LocalNode
 from microos._cluster.statistics import QueueStatistics, RaftStatus
 from microos._security.access import AccessDenied
 from microos.errors import NoQuorumError
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.diagnostics import (
     BecameLeader,
@@ -53,7 +53,7 @@ class MemberGroup:
     """The Raft group, as seen from a node that stores a replica of the log.
 
     Args:
-        machines: The state machines, with all committed entries of `log` applied.
+        state_machines: The state machines, with all committed entries of `log` applied.
         caught_up: Set once this node has applied the backlog of entries. Events emitted before then
             are stale.
         sessions: The existing sessions to carry over if this node was previously an observer.
@@ -63,7 +63,7 @@ class MemberGroup:
         self,
         parts: GroupParts,
         log: OpenLog,
-        machines: CompositeMachine,
+        state_machines: CompositeStateMachine,
         caught_up: trio.Event,
         sessions: SessionManager | None = None,
     ) -> None:
@@ -74,7 +74,7 @@ class MemberGroup:
         self._clock = runtime.clock
         self._settings = settings
         self._node = local.node_id
-        self.machines = machines
+        self.state_machines = state_machines
         self._failover_timeout = parts.transport.links.timeouts.failover
         self.freshness = Freshness(runtime.clock, PROBE_AGE, self._failover_timeout)
         self._leader_changed = trio.Event()
@@ -88,42 +88,44 @@ class MemberGroup:
         )
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
         on_foreign = self._foreign_command if local.credentials is not None else None
-        self.guard = CommandGuard(runtime, machines, on_foreign, parts.members.adverts.lacks_log)
+        self.guard = CommandGuard(
+            runtime, state_machines, on_foreign, parts.members.adverts.lacks_log
+        )
         self.consensus: RaftDriver = self._create_consensus(log)
         self._requests = self.consensus.requests
-        self.sessions = sessions or SessionManager(parts, self._requests, machines)
-        self.sessions.move(self._requests, machines)
+        self.sessions = sessions or SessionManager(parts, self._requests, state_machines)
+        self.sessions.move(self._requests, state_machines)
         self._autopilot = AutopilotDriver(
             clock=runtime.clock,
             settings=settings,
             node_id=local.node_id,
             consensus=self.consensus,
             members=parts.members.adverts.group,
-            count_leaders=lambda: len(self.machines.tenures),
+            count_leaders=lambda: len(self.state_machines.tenures),
         )
 
     def _create_consensus(self, log: OpenLog) -> RaftDriver:
         parts, runtime, settings = self._parts, self._parts.local.runtime, self._settings
-        raft = _restore_core(parts.local, log, self.machines)
+        raft = _restore_core(parts.local, log, self.state_machines)
         storage = RaftStorage(
             runtime,
             settings,
             raft,
             log.wal,
-            self.machines,
+            self.state_machines,
             on_status=self._storage_changed,
-            save_files=parts.machines.save_files,
+            save_files=parts.state_machines.save_files,
         )
         return RaftDriver(
             runtime,
             settings,
             raft,
-            self.machines,
+            self.state_machines,
             storage,
             self.guard,
             send=parts.transport.send_raft,
             send_snapshot=self.snapshots.send,
-            on_event=parts.machines.dispatch,
+            on_event=parts.state_machines.dispatch,
             on_diagnostic=self._on_diagnostic,
             explain_unavailability=self._explain_unavailability,
         )
@@ -171,9 +173,9 @@ class MemberGroup:
         leader returns, but in the abandoned history. Until it notices (`role.py`), it must not
         serve reads. The result is also false for a moment if the leader has just changed.
         """
-        if self._node not in self.machines.configuration.learners:
+        if self._node not in self.state_machines.configuration.learners:
             return True
-        tenure = tenure_at(self.machines.tenures, index)
+        tenure = tenure_at(self.state_machines.tenures, index)
         if tenure is None or self.leads():
             return True
         if self.leader is None:
@@ -201,7 +203,7 @@ class MemberGroup:
                 await self.consensus.wait_until(self._is_member)
 
     def _is_member(self) -> bool:
-        return self._node in self.machines.configuration.members()
+        return self._node in self.state_machines.configuration.members()
 
     @property
     def leader(self) -> NodeId | None:
@@ -288,13 +290,13 @@ class MemberGroup:
         self._parts.denials.report(AccessDenied("cluster.session", "", name, reason, True))
 
 
-def _restore_core(local: LocalNode, log: OpenLog, machines: CompositeMachine) -> Raft:
+def _restore_core(local: LocalNode, log: OpenLog, state_machines: CompositeStateMachine) -> Raft:
     now, settings = local.runtime.clock.now(), local.settings.raft
     return Raft(
         local.node_id,
         log.log,
         log.hard_state,
-        applied=machines.applied,
+        applied=state_machines.applied,
         settings=settings,
         random=local.runtime.random("raft"),
         now=now,

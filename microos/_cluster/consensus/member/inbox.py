@@ -12,7 +12,7 @@ from microos._base.types import NodeId
 from microos._cluster.consensus.disk.storage import RaftStorage
 from microos._cluster.consensus.member.command_guard import CommandGuard
 from microos._cluster.statistics import QueueStatistics
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.effects import Event
 from microos.raft.messages import (
@@ -34,7 +34,7 @@ class RaftInbox:
 
     _clock: Clock
     _raft: Raft
-    _machines: CompositeMachine
+    _state_machines: CompositeStateMachine
     _storage: RaftStorage
     _guard: CommandGuard
     _schedule_turn: Callable[[], None]
@@ -53,11 +53,11 @@ class RaftInbox:
                 the leader may append.
         """
         epoch, data = unpack_epoch(body)
-        if epoch != self._machines.epoch:
+        if epoch != self._state_machines.epoch:
             return
         message = decode_message(data)
         if sender not in self._heard:
-            group = self._machines.configuration.members()
+            group = self._state_machines.configuration.members()
             self._heard = {node_id: at for node_id, at in self._heard.items() if node_id in group}
             self._proposed = {n: at for n, at in self._proposed.items() if n in group}
         now = self._heard[sender] = self._clock.now()

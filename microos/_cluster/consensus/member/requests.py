@@ -31,7 +31,7 @@ from microos.errors import (
     RejectedError,
     UncertainError,
 )
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.effects import ProposalDropped, RaftEffects
 from microos.raft.election import ElectionRole
@@ -95,7 +95,7 @@ class RaftRequests:
     _clock: Clock
     _settings: RaftSettings
     _raft: Raft
-    _machines: CompositeMachine
+    _state_machines: CompositeStateMachine
     _storage: RaftStorage
     _schedule_turn: Callable[[], None]
     _explain_unavailability: Callable[[NodeId | None, Configuration], str]
@@ -192,7 +192,7 @@ class RaftRequests:
         finally:
             self.reads.pop(read.context, None)
         # `done` is also set on shutdown, possibly before the read index has been applied.
-        if not done.is_set() or read.index is None or read.index > self._machines.applied:
+        if not done.is_set() or read.index is None or read.index > self._state_machines.applied:
             raise NoQuorumError(f"the read could not be confirmed by a quorum: {self.reason()}")
         return read.index
 
@@ -227,7 +227,7 @@ class RaftRequests:
             return f"writes are rejected and reads may be stale: {self._storage.failure}"
         if self._storage.status == "failed":
             return self._storage.failure
-        return self._explain_unavailability(self._raft.leader, self._machines.configuration)
+        return self._explain_unavailability(self._raft.leader, self._state_machines.configuration)
 
     # The interface used by `RaftDriver`.
 
@@ -351,7 +351,11 @@ class RaftRequests:
     def complete_restored(self) -> None:
         """Complete the commands whose entries are covered by a received snapshot."""
         for session, sequence in list(self._by_key):
-            result = self._machines.cached_result(SessionId(session), sequence) if session else None
+            result = (
+                self._state_machines.cached_result(SessionId(session), sequence)
+                if session
+                else None
+            )
             if result is not None:
                 self.record_result((session, sequence), result)
         self.complete_commands()
@@ -366,7 +370,7 @@ class RaftRequests:
             read = self.reads.get(context)
             if read is not None and read.index is None:
                 read.retry_at = self._clock.now() + self._settings.heartbeat_interval
-        applied = self._machines.applied
+        applied = self._state_machines.applied
         for context, read in list(self.reads.items()):
             if read.index is not None and read.index <= applied:
                 del self.reads[context]

@@ -50,7 +50,7 @@ from microos._cluster.shutdown.sequence import ShutdownSequence
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, StorageError
 from microos.raft.autopilot import log_holders
-from microos.raft.composite import CompositeMachine, MachineRestored
+from microos.raft.composite import CompositeStateMachine, StateMachineRestored
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import InitialCluster
 
@@ -107,7 +107,9 @@ class MemberRole(RaftRole):
 
     # Running with a log replica.
 
-    async def _hold_log(self, log: OpenLog, machines: CompositeMachine) -> Replayed | None:
+    async def _hold_log(
+        self, log: OpenLog, state_machines: CompositeStateMachine
+    ) -> Replayed | None:
         """Participate in the Raft group for one cluster epoch.
 
         Returns:
@@ -115,7 +117,7 @@ class MemberRole(RaftRole):
             None if the storage has failed.
         """
         epochs = self._epochs
-        group = self._enter_group(log, machines)
+        group = self._enter_group(log, state_machines)
         left_at: FeedRequest | None = None
 
         async def leave_after(wait: Callable[[MemberGroup], Awaitable[FeedRequest]]) -> None:
@@ -146,18 +148,22 @@ class MemberRole(RaftRole):
         await group.consensus.end()
         return await self._open(open_next)
 
-    def _enter_group(self, log: OpenLog, machines: CompositeMachine) -> MemberGroup:
+    def _enter_group(self, log: OpenLog, state_machines: CompositeStateMachine) -> MemberGroup:
         identity, earlier = self._local.files.identity, self._log.group
         if earlier is None:
             self._telemetry.emit("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
         self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
         self._members.adverts.set_has_log(True)
         sessions = earlier.sessions if earlier is not None else None
-        group = self._use(MemberGroup(self._parts, log, machines, self._log.caught_up, sessions))
+        group = self._use(
+            MemberGroup(self._parts, log, state_machines, self._log.caught_up, sessions)
+        )
         if isinstance(earlier, ClientGroup):
             earlier.end()
-        for machine in self._parts.machines.all:
-            self._parts.machines.dispatch(machine.number, MachineRestored(machines.applied))
+        for state_machine in self._parts.state_machines.all:
+            self._parts.state_machines.dispatch(
+                state_machine.number, StateMachineRestored(state_machines.applied)
+            )
         self._log.joined.set()
         return group
 
@@ -165,7 +171,7 @@ class MemberRole(RaftRole):
         """Poll once per second until the group has no vacancy, and return this node's position."""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
-            configuration = group.machines.configuration
+            configuration = group.state_machines.configuration
             if group.consensus.has_active_leader and self._local.node_id in configuration.members():
                 continue
             able = self._members.with_log()
@@ -178,7 +184,7 @@ class MemberRole(RaftRole):
             with suppress(MicroosError):
                 reply = await self._calls.attempt(member, HAS_VACANCY, b"", deadline)
                 if not _decode_bool(reply.body):
-                    return position_of(self._local.cluster_id, group.machines)
+                    return position_of(self._local.cluster_id, group.state_machines)
 
     async def _wait_until_history_replaced(self, group: MemberGroup) -> FeedRequest:
         """Poll once per second until a new leader confirms that it lacks this node's history.
@@ -188,13 +194,13 @@ class MemberRole(RaftRole):
         """
         # Ask about a position from before that leader's time. If terms and indexes happen to match,
         # Raft appends its entries to the abandoned ones, and later positions look right.
-        known = position_of(self._local.cluster_id, group.machines)
+        known = position_of(self._local.cluster_id, group.state_machines)
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             leader = next((m for m in self._members.all() if m.node_id == group.leader), None)
             if leader is None:
                 continue
-            current = position_of(self._local.cluster_id, group.machines)
+            current = position_of(self._local.cluster_id, group.state_machines)
             is_new_leader = known.tenure is not None and known.tenure.boot != leader.boot
             if is_new_leader and not group.leads():
                 deadline = self._clock.now() + VACANCY_TIMEOUT
@@ -212,7 +218,7 @@ class MemberRole(RaftRole):
         group = await self._log.wait_member(call.deadline)
         # A partitioned member may have a stale configuration.
         await group.barrier(call.deadline)
-        configuration = group.machines.configuration
+        configuration = group.state_machines.configuration
         if call.caller in configuration.members():
             return encode(True)
         replicas = log_holders(configuration, self._members.adverts.group())
@@ -227,7 +233,7 @@ class MemberRole(RaftRole):
 
     async def _observe(self, former: MemberGroup, position: FeedRequest) -> Replayed | None:
         """Run as an observer until added to the Raft group, then return as `_hold_log` does."""
-        readiness, registry = self._readiness, self._parts.machines
+        readiness, registry = self._readiness, self._parts.state_machines
         log: OpenLog | None = None
 
         async def begin_log(last: FeedSnapshotChunk, state: list[bytes]) -> bool:
@@ -252,9 +258,9 @@ class MemberRole(RaftRole):
         group = self._use(ClientGroup(self._parts, sessions=former.sessions, begin_log=begin_log))
         group.continue_from(position)
         await former.consensus.end()
-        for machine in registry.all:
-            if machine.number in registry.members_only:
-                machine.restore(b"")  # Reset the state machine to release its memory.
-                registry.dispatch(machine.number, MachineRestored(Index(0)))
+        for state_machine in registry.all:
+            if state_machine.number in registry.members_only:
+                state_machine.restore(b"")  # Reset the state machine to release its memory.
+                registry.dispatch(state_machine.number, StateMachineRestored(Index(0)))
         await self._follow(group)
         return None if log is None else await self.replay(log)

@@ -25,7 +25,7 @@ class CommandBatch(msgspec.Struct, eq=False):
     commands: list[LogCommand]
     deadline: float
     history: int
-    """The value of `MachineRegistry.history` in which the session's ID is meaningful."""
+    """The value of `StateMachineRegistry.history` in which the session's ID is meaningful."""
     actor: Actor | None
     """On an untrusted client, the actor whose token the commands carry."""
     calls: CallDriver

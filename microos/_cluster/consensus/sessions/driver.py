@@ -70,8 +70,7 @@ from microos._cluster.consensus.sessions.session import NodeSession
 from microos._net.wire import Channel
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, NoQuorumError, OverloadedError
-from microos.raft.composite import SYSTEM, CompositeMachine, MachineRestored
-from microos.raft.machine import CommandRejected
+from microos.raft.composite import SYSTEM, CompositeStateMachine, StateMachineRestored
 from microos.raft.sessions import (
     CloseSessions,
     OpenSession,
@@ -79,6 +78,7 @@ from microos.raft.sessions import (
     SessionEnded,
     decode_system_result,
 )
+from microos.raft.state_machine import CommandRejected
 
 SUBMIT = "microos.submit"
 """The leader's endpoint that commits a command for a node whose disk is full or stalled."""
@@ -100,7 +100,9 @@ _decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
 class SessionManager:
     """Opens and renews a node's sessions. The leader's side is delegated to `expiry`."""
 
-    def __init__(self, parts: GroupParts, consensus: LogAccess, machines: CompositeMachine) -> None:
+    def __init__(
+        self, parts: GroupParts, consensus: LogAccess, state_machines: CompositeStateMachine
+    ) -> None:
         self._runtime = runtime = parts.local.runtime
         self._clock = runtime.clock
         self._settings = parts.local.settings.raft
@@ -110,7 +112,7 @@ class SessionManager:
         self._probe_link = parts.transport.links.probe
         self._calls = parts.transport.calls
         self._members = parts.members
-        self._registry = parts.machines
+        self._registry = parts.state_machines
         self._own: dict[tuple[float, bool], NodeSession] = {}
         """This node's sessions, keyed by their TTL and by whether they are detached."""
         self._opening = trio.Lock()
@@ -130,13 +132,18 @@ class SessionManager:
         self.sender = self._create_sender(self._calls, is_on_path=False)
         """Submits the commands of the node's thread."""
 
-        self.move(consensus, machines)
+        self.move(consensus, state_machines)
 
-    def move(self, consensus: LogAccess, machines: CompositeMachine) -> None:
+    def move(self, consensus: LogAccess, state_machines: CompositeStateMachine) -> None:
         """Switch to a different view of the same Raft group, because this node's role changed."""
-        self._consensus, self._machines = consensus, machines
+        self._consensus, self._state_machines = consensus, state_machines
         self.expiry = SessionExpiry(
-            self._runtime, self._settings, consensus, machines, self._respond, self._probe_link
+            self._runtime,
+            self._settings,
+            consensus,
+            state_machines,
+            self._respond,
+            self._probe_link,
         )
 
     async def get(self, ttl: float, deadline: float, *, is_detached: bool = False) -> NodeSession:
@@ -210,14 +217,14 @@ class SessionManager:
             return ()
         earlier = [
             id
-            for id, info in self._machines.sessions().items()
+            for id, info in self._state_machines.sessions().items()
             if info.node_id == self._node and info.boot != self._boot and not info.is_detached
         ]
         return tuple(earlier[: limits.SESSION_WINDOW])
 
     def left_by(self, boots: Collection[BootId]) -> tuple[SessionId, ...]:
         """Return the sessions that protect nothing once these nodes' processes have exited."""
-        known = self._machines.sessions().items()
+        known = self._state_machines.sessions().items()
         return tuple(id for id, info in known if info.boot in boots and not info.is_detached)
 
     async def close_left_by(
@@ -233,7 +240,7 @@ class SessionManager:
 
     def is_in_log(self, session: NodeSession) -> bool:
         """Return whether the replicated state still has one of this node's sessions."""
-        info = self._machines.sessions().get(session.id)
+        info = self._state_machines.sessions().get(session.id)
         # If the history has been replaced, the ID may now belong to an unrelated session.
         is_same_history = session.history == self._registry.history
         return is_same_history and info is not None and info.boot == self._boot
@@ -414,7 +421,7 @@ class SessionManager:
         match message:
             case KeepAliveRequest() if leader == self._node:
                 # A client must not be able to renew other nodes' sessions.
-                if not message.origin or sender in self._machines.configuration.members():
+                if not message.origin or sender in self._state_machines.configuration.members():
                     self.expiry.receive(message, sender)
             case KeepAliveRequest(origin="") if leader and leader != sender:
                 self._forward(message, leader, origin=sender)
@@ -453,8 +460,8 @@ class SessionManager:
 
     def on_event(self, event: object) -> None:
         """Process an event from the system state machine."""
-        if isinstance(event, MachineRestored):
-            known = self._machines.sessions()
+        if isinstance(event, StateMachineRestored):
+            known = self._state_machines.sessions()
             self._lose(lambda each: each not in known)
             return
         self.expiry.on_event(event)

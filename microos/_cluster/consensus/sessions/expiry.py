@@ -19,7 +19,7 @@ from microos._base.types import Index, NodeId, SessionId, Term
 from microos._cluster.consensus.sessions.batch import CommandBatch
 from microos._cluster.runtime import Runtime
 from microos.errors import NoQuorumError
-from microos.raft.composite import CompositeMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import LogCommand
 from microos.raft.sessions import (
     CheckpointSession,
@@ -100,7 +100,7 @@ class SessionExpiry:
     _runtime: Runtime
     _settings: RaftSettings
     _consensus: LogAccess
-    _machines: CompositeMachine
+    _state_machines: CompositeStateMachine
     _respond: Callable[[KeepAliveResponse, NodeId], None]
     _probe_link: Callable[[NodeId], None]
 
@@ -153,7 +153,7 @@ class SessionExpiry:
             if not self._consensus.leads(term):
                 return
         now = self._clock.now()
-        for id, info in self._machines.sessions().items():
+        for id, info in self._state_machines.sessions().items():
             left = info.ttl if info.checkpoint is None else info.checkpoint
             self._deadlines[id] = now + left
         self._leading = True
@@ -179,7 +179,7 @@ class SessionExpiry:
         return self._consensus.leads(term)
 
     async def _sleep_until_due(self) -> None:
-        known = self._machines.sessions()
+        known = self._state_machines.sessions()
         ends = [d for id, d in self._deadlines.items() if id not in self._unsettled]
         silences = [
             self._deadlines[id] - info.ttl / 2
@@ -212,7 +212,7 @@ class SessionExpiry:
         now = self._clock.now()
         return tuple(
             id
-            for id, info in self._machines.sessions().items()
+            for id, info in self._state_machines.sessions().items()
             if info.checkpoint is None
             and id not in self._unsettled
             and self._deadlines.get(id, inf) - info.ttl / 2 <= now
@@ -225,9 +225,11 @@ class SessionExpiry:
     def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
         now = self._clock.now()
         for id in silent:
-            self._probe_link(self._machines.sessions()[id].node_id)
+            self._probe_link(self._state_machines.sessions()[id].node_id)
             left = max(0.0, self._deadlines[id] - now)
-            if self._propose(CheckpointSession(id, min(left, self._machines.sessions()[id].ttl))):
+            if self._propose(
+                CheckpointSession(id, min(left, self._state_machines.sessions()[id].ttl))
+            ):
                 self._unsettled[id] = None
 
     def _propose(self, command: ExpireSessions | CheckpointSession) -> bool:
@@ -240,7 +242,7 @@ class SessionExpiry:
     ) -> None:
         if not await self._confirm(term):
             return
-        known = self._machines.sessions()
+        known = self._state_machines.sessions()
         gone = tuple(id for id in message.sessions if id not in known)
         # Only the node that opened a session can renew it.
         owner = message.origin or sender

@@ -26,10 +26,10 @@ from microos._base.alarm import TimerAlarm
 from microos._base.callbacks import do_nothing
 from microos._cluster.calls.data_path import node_stopped_error
 from microos._cluster.calls.driver import CallDriver
-from microos._cluster.consensus.machines import MachineRegistry
 from microos._cluster.consensus.sessions.batch import BatchOutcome, CommandBatch
 from microos._cluster.consensus.sessions.expiry import LogAccess
 from microos._cluster.consensus.sessions.session import NodeSession, abandoned_error
+from microos._cluster.consensus.state_machines import StateMachineRegistry
 from microos._execution.scheduler import Waiter
 from microos._security.access import Actor, actor
 from microos.errors import (
@@ -51,7 +51,7 @@ DEADLINE_SLACK = 0.01
 class _Command(msgspec.Struct, eq=False):
     """One call to `CommandSender.submit`."""
 
-    machine: int
+    state_machine: int
     body: bytes
     deadline: float
     at_leader: bool
@@ -96,7 +96,7 @@ class CommandSender:
     def __init__(
         self,
         calls: CallDriver,
-        registry: MachineRegistry,
+        registry: StateMachineRegistry,
         current_log: Callable[[], LogAccess],
         post_to_leader: Callable[[CommandBatch], Callable[[], None]],
         *,
@@ -117,7 +117,7 @@ class CommandSender:
 
     def submit(
         self,
-        machine: int,
+        state_machine: int,
         body: bytes,
         session: NodeSession | None,
         deadline: float,
@@ -137,7 +137,7 @@ class CommandSender:
         waiter = self._scheduler.waiter()
         # A trusted node has authorized the command itself, so it doesn't send a token.
         caller = actor.get() if self._is_untrusted else None
-        command = _Command(machine, body, deadline, at_leader, caller, waiter, nonce)
+        command = _Command(state_machine, body, deadline, at_leader, caller, waiter, nonce)
         queue = self._queues.get(session)
         if queue is None:
             queue = self._queues[session] = _SessionQueue(session)
@@ -316,12 +316,14 @@ class CommandSender:
 def _number(commands: list[_Command], session: NodeSession | None) -> list[LogCommand]:
     """Allocate the commands' sequence numbers, and return them as they will appear in the log."""
     if session is None:
-        return [LogCommand(each.machine, 0, each.sequence, 0, each.body) for each in commands]
+        return [LogCommand(each.state_machine, 0, each.sequence, 0, each.body) for each in commands]
     for command in commands:
         command.sequence = session.begin()
     acknowledged, stragglers = session.acknowledgement()
     return [
-        LogCommand(each.machine, session.id, each.sequence, acknowledged, each.body, stragglers)
+        LogCommand(
+            each.state_machine, session.id, each.sequence, acknowledged, each.body, stragglers
+        )
         for each in commands
     ]
 

@@ -33,7 +33,7 @@ class NodeSession:
     ) -> None:
         self.id = id
         self.history = history
-        """The value of `MachineRegistry.history` in which `id` is meaningful."""
+        """The value of `StateMachineRegistry.history` in which `id` is meaningful."""
         self.ttl = ttl
         self.deadline = deadline
         """The time on the node's clock until which the session is guaranteed to be valid."""

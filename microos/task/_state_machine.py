@@ -4,9 +4,9 @@
                                          ▲          │  ├──▶ failed
                                          └ retrying ◀  └──▶ cancelled
 
-The machine knows every task (`_table.py`) and every worker's free slots (`_worker_table.py`). It
-assigns a task while it applies the command that made the task runnable or freed a slot, so a lone
-task costs two commits. Workers learn of their assignments from a member (`_assignments.py`).
+The state machine knows every task (`_table.py`) and every worker's free slots (`_worker_table.py`).
+It assigns a task while it applies the command that made the task runnable or freed a slot, so a
+lone task costs two commits. Workers learn of their assignments from a member (`_assignments.py`).
 
 Invariants:
 
@@ -31,10 +31,10 @@ from microos._base.codec import encode_in_order
 from microos._base.types import SessionId, pack_position
 from microos._security.access import Authorizer, current_client
 from microos.errors import RemoteProtocolError
-from microos.event._machine import EventMachine, PublishEvents
 from microos.event._record import decode_record
+from microos.event._state_machine import EventStateMachine, PublishEvents
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 from microos.task._commands import (
     AdvanceTasks,
     AttemptOutcome,
@@ -110,7 +110,7 @@ class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
     schedules: dict[str, ScheduleRecord] = {}
 
 
-class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
+class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     """The replicated state machine that stores tasks and assigns them to workers."""
 
     number = NUMBER
@@ -765,7 +765,7 @@ def require_runs(access: Authorizer, name: str) -> None:
 def _authorize_operation(operation: TaskOperation, access: Authorizer) -> None:
     match operation:
         case DelayEvent():
-            EventMachine().authorize(PublishEvents((operation.record,)), access)
+            EventStateMachine().authorize(PublishEvents((operation.record,)), access)
         case EnqueueTask() | ChangeTask() | RescheduleTask():
             access.require("task.write", operation.name)
         case FinishAttempt() | UpdateAttempt():

@@ -11,8 +11,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import FencingToken, Index, SessionId, Term, pack_position
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandRejected
-from microos.sync._machine import LockMachine
+from microos.raft.state_machine import CommandRejected
 from microos.sync._messages import (
     AcquireCancelled,
     AcquireLock,
@@ -28,16 +27,17 @@ from microos.sync._messages import (
     ReleaseLock,
     Result,
 )
+from microos.sync._state_machine import LockStateMachine
 
 A, B, C, D = (SessionId(n) for n in (101, 102, 103, 104))
 READER = limits.LOCK_OWNERS_MAX
 
 
 class Log:
-    """Applies commands to one machine, with one entry each."""
+    """Applies commands to one state machine, with one entry each."""
 
     def __init__(self) -> None:
-        self.machine = LockMachine()
+        self.state_machine = LockStateMachine()
         self.index = 0
         self.events: list[object] = []
 
@@ -46,10 +46,10 @@ class Log:
         return CommandStamp(1, Index(self.index), Term(1), 0)
 
     def do(self, session: SessionId, command: Command) -> Result | CommandRejected:
-        outcome = self.machine.apply(session, encode(command), self.step())
+        outcome = self.state_machine.apply(session, encode(command), self.step())
         self.events += outcome.events
-        self.machine.check()
-        return LockMachine.decode_result(outcome.result)
+        self.state_machine.check()
+        return LockStateMachine.decode_result(outcome.result)
 
     def acquire(
         self, session: SessionId, *, owner: int = 1, wait: bool = True, limit: int = 1
@@ -57,13 +57,13 @@ class Log:
         return self.do(session, AcquireLock("", "x", owner, wait, limit))
 
     def token(self, session: SessionId) -> FencingToken:
-        token = self.machine.token_of("", "x", session, 1)
+        token = self.state_machine.token_of("", "x", session, 1)
         assert token is not None
         return token
 
     def end(self, *sessions: SessionId) -> None:
-        self.events += self.machine.on_sessions_ended(sessions, self.step())
-        self.machine.check()
+        self.events += self.state_machine.on_sessions_ended(sessions, self.step())
+        self.state_machine.check()
 
 
 def test_a_free_lock_is_granted_by_the_entry_that_requests_it() -> None:
@@ -79,7 +79,7 @@ def test_a_nonblocking_request_is_not_queued() -> None:
     log.acquire(A, owner=4)
 
     assert log.acquire(B, wait=False) == LockBusy()
-    assert [owner.waiters for owner in log.machine.owners()] == [0]
+    assert [owner.waiters for owner in log.state_machine.owners()] == [0]
 
 
 def test_waiters_are_granted_the_lock_in_order_of_arrival() -> None:
@@ -97,7 +97,7 @@ def test_waiters_are_granted_the_lock_in_order_of_arrival() -> None:
         assert log.token(after) == pack_position(1, log.index)
     log.do(D, ReleaseLock("", "x", 1, log.token(D)))
 
-    assert log.machine.owners() == ()
+    assert log.state_machine.owners() == ()
 
 
 def test_a_duplicate_request_changes_nothing() -> None:
@@ -105,11 +105,11 @@ def test_a_duplicate_request_changes_nothing() -> None:
     first = log.acquire(A)
     log.acquire(B)
     log.acquire(C)
-    before = log.machine.snapshot()
+    before = log.state_machine.snapshot()
 
     assert log.acquire(A) == first
     assert log.acquire(C) == LockQueued(2)
-    assert log.machine.snapshot() == before
+    assert log.state_machine.snapshot() == before
 
 
 def test_two_owners_of_one_session_exclude_each_other() -> None:
@@ -188,7 +188,9 @@ def test_invalid_and_excessive_requests_are_rejected(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(limits, "LOCKS_MAX", 1)
     monkeypatch.setattr(limits, "LOCK_WAITERS_MAX", 1)
     long = "x" * (limits.LOCK_NAME_LENGTH + 1)
-    undecodable = LockMachine.decode_result(log.machine.apply(A, b"\xc1", log.step()).result)
+    undecodable = LockStateMachine.decode_result(
+        log.state_machine.apply(A, b"\xc1", log.step()).result
+    )
 
     log.acquire(A)
     log.acquire(B)
@@ -229,7 +231,7 @@ def test_readers_share_a_lock_and_do_not_overtake_a_writer() -> None:
     assert log.acquire(D, limit=READER, wait=False) == LockBusy()
     log.do(B, CancelAcquire("", "x", 1))  # The readers queued behind the writer can proceed.
 
-    assert [owner.session for owner in log.machine.owners()] == [A, C]
+    assert [owner.session for owner in log.state_machine.owners()] == [A, C]
 
 
 class Model:
@@ -266,13 +268,13 @@ Owner = tuple[int, int]
 
 
 def do_one(log: Log, model: Model, session: SessionId, command: Command) -> None:
-    """Apply a command to the machine and to the model, and compare the results.
+    """Apply a command to the state machine and to the model, and compare the results.
 
     A release with token 0 gets the right one. Other tokens are late, or another owner's.
     """
     assert not isinstance(command, ForceRelease)
     name, me = command.name, (session, command.owner)
-    token = log.machine.token_of("", name, *me)
+    token = log.state_machine.token_of("", name, *me)
     if isinstance(command, ReleaseLock):
         right = command.token == 0
         late = FencingToken(pack_position(1, command.token))
@@ -307,11 +309,11 @@ def draw_command(random: Random) -> Command:
 def test_locks_agree_with_a_simple_model_and_tokens_increase(seed: int) -> None:
     log, model, random = Log(), Model(), Random(seed)
     for _ in range(1000):
-        if random.random() < 0.02:  # Continue on a machine that was restored from a snapshot.
-            snapshot = log.machine.snapshot()
-            log.machine = LockMachine()
-            log.machine.restore(snapshot)
-            assert log.machine.snapshot() == snapshot
+        if random.random() < 0.02:  # Continue on a state machine that was restored from a snapshot.
+            snapshot = log.state_machine.snapshot()
+            log.state_machine = LockStateMachine()
+            log.state_machine.restore(snapshot)
+            assert log.state_machine.snapshot() == snapshot
         sessions = random.sample([A, B, C, D], 2)
         if random.random() < 0.05:
             log.end(*sessions)
@@ -320,7 +322,7 @@ def test_locks_agree_with_a_simple_model_and_tokens_increase(seed: int) -> None:
             do_one(log, model, sessions[0], draw_command(random))
 
         found: dict[str, list[Owner]] = {"x": [], "y": []}
-        for each in log.machine.owners():
+        for each in log.state_machine.owners():
             found[each.name].append((each.session, each.owner))
             assert each.waiters == len(model.waiters[each.name])
         assert found == {name: [me for me, _ in all] for name, all in model.owners.items()}

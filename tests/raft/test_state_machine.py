@@ -1,4 +1,4 @@
-"""`TypedMachine`: the single place where typed commands are converted to and from log bytes."""
+"""`TypedStateMachine`: the only place that converts typed commands to and from log bytes."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.errors import LimitError, RejectedError, RemoteProtocolError
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandOutcome, TypedMachine
+from microos.raft.state_machine import CommandOutcome, TypedStateMachine
 
 PACKAGE = Path(microos.__file__).parent
 
@@ -24,7 +24,7 @@ class Total(msgspec.Struct, array_like=True, tag=1):
     value: int = 0
 
 
-class Counter(TypedMachine[Add, Total, Total]):
+class Counter(TypedStateMachine[Add, Total, Total]):
     number = 99
     name = "counter"
     total = 0
@@ -47,8 +47,8 @@ class Counter(TypedMachine[Add, Total, Total]):
     def check(self) -> None: ...
 
 
-def apply(machine: Counter, command: bytes) -> CommandOutcome:
-    return machine.apply(SessionId(1), command, CommandStamp(1, Index(1), Term(1), 0))
+def apply(state_machine: Counter, command: bytes) -> CommandOutcome:
+    return state_machine.apply(SessionId(1), command, CommandStamp(1, Index(1), Term(1), 0))
 
 
 def files_matching(pattern: str) -> set[str]:
@@ -60,7 +60,7 @@ def test_the_submitter_receives_the_result() -> None:
     assert Counter.unwrap(apply(Counter(), encode(Add(3))).result) == Total(3)
 
 
-def test_the_submitter_raises_the_error_with_which_the_machine_rejects_a_command() -> None:
+def test_the_submitter_raises_the_error_with_which_the_state_machine_rejects_a_command() -> None:
     outcome = apply(Counter(), encode(Add(11)))
 
     with pytest.raises(LimitError, match=r"^the counter is full$") as caught:
@@ -91,12 +91,14 @@ def test_a_snapshot_restores_the_state_and_an_empty_one_resets_it() -> None:
 
 
 def test_no_feature_converts_commands_or_rejections_itself() -> None:
-    # Machine 0, which holds the sessions, is part of the log itself.
+    # State machine 0, which holds the sessions, is part of the log itself.
     assert files_matching(
-        r"from microos\.raft\.machine import .*\b(CommandRejected|rejected)\b"
+        r"from microos\.raft\.state_machine import .*\b(CommandRejected|rejected)\b"
     ) <= {
         "raft/composite.py",
         "raft/sessions.py",
         "_cluster/consensus/sessions/driver.py",
     }
-    assert files_matching(r"\bCommandOutcome\((result|encode|rejected)") == {"raft/machine.py"}
+    assert files_matching(r"\bCommandOutcome\((result|encode|rejected)") == {
+        "raft/state_machine.py"
+    }

@@ -54,7 +54,7 @@ from microos.event._topic import (
     require_read,
 )
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import AdmissionChange, TypedMachine
+from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 
 NUMBER = 4
 
@@ -492,7 +492,7 @@ def _is_named_after(group: str, service: str) -> bool:
     return group == service or group.startswith(f"{service}.")
 
 
-class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
+class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     """The replicated state machine that tracks all consumer groups."""
 
     number = NUMBER

@@ -9,10 +9,10 @@ from microos._base.callbacks import do_nothing
 from microos._base.scopes import CancelScopes
 from microos._cluster.telemetry import NodeTelemetry
 from microos._security.audit import AuditTrail
-from microos.raft.machine import StateMachine
+from microos.raft.state_machine import StateMachine
 
 
-class MachineRegistry:
+class StateMachineRegistry:
     """The state machines of one node. Features register theirs before the node starts."""
 
     def __init__(self, telemetry: NodeTelemetry) -> None:
@@ -42,7 +42,7 @@ class MachineRegistry:
 
     def register(
         self,
-        machine: StateMachine,
+        state_machine: StateMachine,
         on_event: Callable[[object], None] = do_nothing,
         *,
         members_only: bool = False,
@@ -55,13 +55,13 @@ class MachineRegistry:
                 which read it through a `MemberQuery` instead.
         """
         if members_only:
-            self.members_only[machine.number] = None
-        self.all.append(machine)
-        self.handlers[machine.number] = on_event
+            self.members_only[state_machine.number] = None
+        self.all.append(state_machine)
+        self.handlers[state_machine.number] = on_event
 
-    def is_on_every_node(self, machine: int) -> bool:
+    def is_on_every_node(self, state_machine: int) -> bool:
         """Return whether clients and observers have a state machine too. Thread-safe."""
-        return machine in self.handlers and machine not in self.members_only
+        return state_machine in self.handlers and state_machine not in self.members_only
 
     def on_snapshot(self, save: Callable[[], Awaitable[None]]) -> None:
         """Call `save` before each snapshot, to write the files that the state refers to."""
@@ -78,8 +78,8 @@ class MachineRegistry:
         """Cancel the `with` block when this node has loaded the state of a new `history`."""
         return self._in_history.open()
 
-    def dispatch(self, machine: int, event: object) -> None:
-        handler = self.handlers.get(machine)
+    def dispatch(self, state_machine: int, event: object) -> None:
+        handler = self.handlers.get(state_machine)
         if handler is not None:
             handler(event)
         self._telemetry.publish(event)

@@ -47,7 +47,7 @@ from microos._security.access import ADMIN_READ, Authorizer, actor, current_clie
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 from microos.sync._messages import (
     LEADERS,
     AcquireCancelled,
@@ -132,7 +132,7 @@ class _LockTableSnapshot(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
 
 
-class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
+class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     """The replicated state machine that tracks all of the cluster's locks."""
 
     number = NUMBER

@@ -38,7 +38,7 @@ from microos._security.access import Authorizer
 from microos.errors import LimitError, RejectedError, RemoteProtocolError
 from microos.kv._ttl_clock import EpochTerm, RecordWallClock, ResumeTtlClock, TtlClock
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import DeferrableEvent, TypedMachine
+from microos.raft.state_machine import DeferrableEvent, TypedStateMachine
 from microos.ring.entry import (
     EXPIRY_MAX,
     HEADER_SIZE,
@@ -57,8 +57,8 @@ from microos.ring.entry import (
 )
 from microos.ring.increment import COUNTER_RANGE, NOT_AN_INTEGER, OVERFLOW
 
-KEYS_MACHINE = 8
-NAMES_MACHINE = 9
+KEYS_STATE_MACHINE = 8
+NAMES_STATE_MACHINE = 9
 
 EXPIRED_MAX = 1024
 """The maximum number of expired keys removed per command. The limit prevents a mass expiry from
@@ -166,10 +166,10 @@ class _DurableSnapshot(msgspec.Struct, frozen=True, array_like=True):
     contended: list[tuple[bytes, _Number]] = []
 
 
-class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
+class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
     """The keys of all durable buckets, as entries in the format of `ring/entry.py`."""
 
-    number = KEYS_MACHINE
+    number = KEYS_STATE_MACHINE
     name = "durable buckets"
 
     def __init__(self, require_embedded: Callable[[str], None] = do_nothing) -> None:
@@ -394,10 +394,10 @@ class DeclareDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
     bucket: _Bucket
 
 
-class DurableNames(TypedMachine[DeclareDurableBucket, DurableWritten, list[str]]):
+class DurableNames(TypedStateMachine[DeclareDurableBucket, DurableWritten, list[str]]):
     """The names of the durable buckets."""
 
-    number = NAMES_MACHINE
+    number = NAMES_STATE_MACHINE
     name = "names of durable buckets"
 
     def __init__(self) -> None:

@@ -11,10 +11,16 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index, SessionId, Term, pack_position
 from microos.event._ids import BLOCK_DURATION, WINDOW, IdWindow, IdWindowSnapshot
-from microos.event._machine import EventMachine, PublishEvents, PublishResult, Result, SetRetention
 from microos.event._record import EventRecord
+from microos.event._state_machine import (
+    EventStateMachine,
+    PublishEvents,
+    PublishResult,
+    Result,
+    SetRetention,
+)
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandRejected
+from microos.raft.state_machine import CommandRejected
 
 RECORD = EventRecord("order.placed", "", "", 0, "shop", b"\xc0")
 
@@ -26,7 +32,7 @@ class Log:
     """Applies commands at consecutive indexes."""
 
     def __init__(self) -> None:
-        self.machine = EventMachine()
+        self.state_machine = EventStateMachine()
         self.time = 1
         """Log time in microseconds."""
         self._index = 0
@@ -34,9 +40,9 @@ class Log:
     def apply(self, command: PublishEvents | SetRetention) -> Result | CommandRejected:
         self._index += 1
         stamp = CommandStamp(1, Index(self._index), Term(1), self.time)
-        outcome = self.machine.apply(SessionId(1), encode(command), stamp)
-        self.machine.check()
-        return EventMachine.decode_result(outcome.result)
+        outcome = self.state_machine.apply(SessionId(1), encode(command), stamp)
+        self.state_machine.check()
+        return EventStateMachine.decode_result(outcome.result)
 
     def publish(self, **fields: object) -> Result | CommandRejected:
         return self.apply(PublishEvents((encode(msgspec.structs.replace(RECORD, **fields)),)))
@@ -95,4 +101,4 @@ def test_full_topic_accepts_a_duplicate_event() -> None:
 def test_event_that_readers_could_not_decode_is_rejected(fields: dict[str, object]) -> None:
     log = Log()
     assert isinstance(log.publish(**fields), CommandRejected)
-    assert log.machine.last == 0
+    assert log.state_machine.last == 0

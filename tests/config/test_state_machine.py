@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, Revision, SessionId, Term, Version, pack_position
-from microos.config._machine import ConfigMachine
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
@@ -21,16 +20,17 @@ from microos.config._messages import (
     PatchDocument,
     PutDocument,
 )
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandRejected
+from microos.raft.state_machine import CommandRejected
 
 
 class Log:
-    """Applies commands to one machine, one log entry each."""
+    """Applies commands to one state machine, one log entry each."""
 
     def __init__(self) -> None:
-        self.machine = ConfigMachine()
+        self.state_machine = ConfigStateMachine()
         self.index = 0
         self.events: list[object] = []
 
@@ -40,9 +40,9 @@ class Log:
     def raw(self, command: bytes) -> DocumentWritten | CommandRejected:
         self.index += 1
         stamp = CommandStamp(1, Index(self.index), Term(1), 0)
-        outcome = self.machine.apply(SessionId(1), command, stamp)
+        outcome = self.state_machine.apply(SessionId(1), command, stamp)
         self.events += outcome.events
-        return ConfigMachine.decode_result(outcome.result)
+        return ConfigStateMachine.decode_result(outcome.result)
 
     def put(
         self, value: Any, if_version: int | None = None, name: str = "d"
@@ -60,7 +60,7 @@ class Log:
         return self.do(DeleteDocument("", "d", tuple(path.split(".")) if path else (), if_version))
 
     def value(self) -> Any:
-        document = self.machine.get("", "d")
+        document = self.state_machine.get("", "d")
         return None if document is None else msgspec.msgpack.decode(document.document)
 
 
@@ -79,10 +79,10 @@ def test_versions_count_changes_and_continue_after_a_delete() -> None:
     assert log.put(1) == written(log, 1)
     assert log.put(1) == written(log, 2)
     assert log.delete() == written(log, 3)
-    assert log.machine.get("", "d") is None
-    assert log.machine.version_of("", "d") == 3
+    assert log.state_machine.get("", "d") is None
+    assert log.state_machine.version_of("", "d") == 3
     assert log.put(2) == written(log, 4)
-    log.machine.check()
+    log.state_machine.check()
 
 
 def test_a_conflict_names_the_required_and_the_current_version() -> None:
@@ -141,11 +141,11 @@ def test_deleting_a_missing_document_or_field_changes_nothing() -> None:
     log.put({"a": 1})
     assert log.delete("b.c") == DocumentWritten(Version(1), Revision(pack_position(1, 2)))
     log.delete()
-    before = log.machine.snapshot()
+    before = log.state_machine.snapshot()
 
     assert log.delete() == DocumentWritten(Version(2), Revision(pack_position(1, 4)))
 
-    assert log.machine.snapshot() == before
+    assert log.state_machine.snapshot() == before
     assert len(log.events) == 2
 
 
@@ -155,8 +155,8 @@ def test_the_checksum_does_not_depend_on_the_encoding_that_was_put() -> None:
     one.do(PutDocument("", "d", b"\x82\xa1a\x01\xa1b\x02"))
     other.do(PutDocument("", "d", b"\xde\x00\x02\xd9\x01a\xcd\x00\x01\xa1b\x02"))
 
-    assert one.machine.get("", "d") == other.machine.get("", "d")
-    assert one.machine.snapshot() == other.machine.snapshot()
+    assert one.state_machine.get("", "d") == other.state_machine.get("", "d")
+    assert one.state_machine.snapshot() == other.state_machine.snapshot()
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_invalid_values_are_all_rejected_with_the_same_result(data: bytes) -> No
 
     assert response == log.do(PatchDocument("", "d", ("a",), data))
     assert reason(response) == "bad_request"
-    assert log.machine.names("") == ()
+    assert log.state_machine.names("") == ()
 
 
 def test_a_value_nested_to_the_limit_is_stored() -> None:
@@ -245,7 +245,7 @@ def test_growth_beyond_a_limit_is_rejected_but_deleting_is_not(
     assert reason(log.put("x" * 40, name="e")) == "quota"
     log.put("x", name="e")
     assert reason(log.put(1, name="f")) == "count"
-    log.machine.check()
+    log.state_machine.check()
     assert isinstance(log.delete(), DocumentWritten)
     assert isinstance(log.put(1, name="f"), DocumentWritten)
 
@@ -257,8 +257,8 @@ def test_the_number_of_tombstones_is_limited(monkeypatch: pytest.MonkeyPatch) ->
         log.put(1, name=name)
         log.do(DeleteDocument("", name))
 
-    assert [log.machine.version_of("", name) for name in "abc"] == [0, 2, 2]
-    log.machine.check()
+    assert [log.state_machine.version_of("", name) for name in "abc"] == [0, 2, 2]
+    log.state_machine.check()
 
 
 def test_names_are_listed_by_namespace() -> None:
@@ -267,8 +267,8 @@ def test_names_are_listed_by_namespace() -> None:
         log.put(name, name=name)
     log.do(PutDocument("other", "orders", encode(1)))
 
-    assert log.machine.names("") == ("order", "orders", "users")
-    assert log.machine.names("other") == ("orders",)
+    assert log.state_machine.names("") == ("order", "orders", "users")
+    assert log.state_machine.names("other") == ("orders",)
 
 
 def test_each_change_adds_a_version_and_an_audit_record() -> None:
@@ -277,10 +277,10 @@ def test_each_change_adds_a_version_and_an_audit_record() -> None:
     for n in range(1000):
         assert log.put(n) == written(log, n + 1)
 
-    audit = list(log.machine.audit)
+    audit = list(log.state_machine.audit)
     assert [record.version for record in audit] == list(range(1, 1001))
     assert audit[-1].node == "ann"
-    log.machine.audit.check()
+    log.state_machine.audit.check()
 
 
 def test_an_altered_audit_record_is_detected_and_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,15 +288,15 @@ def test_an_altered_audit_record_is_detected_and_named(monkeypatch: pytest.Monke
     log = Log()
     for n in range(5):
         log.put(n)
-    assert [record.revision for record in log.machine.audit] == [
+    assert [record.revision for record in log.state_machine.audit] == [
         pack_position(1, n) for n in (3, 4, 5)
     ]
 
-    state = msgspec.msgpack.decode(log.machine.snapshot())
+    state = msgspec.msgpack.decode(log.state_machine.snapshot())
     state[1][1][1][2] = "eve"
 
     with pytest.raises(RemoteProtocolError, match=f"{pack_position(1, 4):#x}"):
-        ConfigMachine().restore(encode(state))
+        ConfigStateMachine().restore(encode(state))
 
 
 _values = st.recursive(
@@ -317,21 +317,21 @@ _commands = st.one_of(
 
 @settings(max_examples=50, deadline=None)
 @given(st.lists(_commands | st.binary(max_size=8), max_size=25), st.integers(0, 24))
-def test_a_machine_restored_from_a_snapshot_behaves_like_the_original(
+def test_a_state_machine_restored_from_a_snapshot_behaves_like_the_original(
     commands: list[bytes], cut: int
 ) -> None:
     log, restored = Log(), Log()
     for n, command in enumerate(commands):
         if n == cut:
-            restored.machine.restore(log.machine.snapshot())
+            restored.state_machine.restore(log.state_machine.snapshot())
             restored.index = log.index
         response = log.raw(command)
-        log.machine.check()
+        log.state_machine.check()
         if n >= cut:
             assert restored.raw(command) == response
     if cut < len(commands):
-        assert restored.machine.snapshot() == log.machine.snapshot()
-        restored.machine.check()
+        assert restored.state_machine.snapshot() == log.state_machine.snapshot()
+        restored.state_machine.check()
     for name in ("d", "e"):
         versions = [
             e.version for e in log.events if isinstance(e, DocumentChanged) and e.name == name

@@ -77,7 +77,7 @@ from microos.errors import (
     UnauthorizedError,
 )
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 
 NUMBER = 6
 
@@ -145,7 +145,7 @@ class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     invalidated: int = 0
 
 
-class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
+class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
     """The cluster's accounts, signing keys, logins and rules."""
 
     number = NUMBER

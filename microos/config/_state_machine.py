@@ -44,7 +44,7 @@ from microos.config._messages import (
 )
 from microos.errors import ConflictError, LimitError, RejectedError, RemoteProtocolError
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 
 NUMBER = 2
 
@@ -67,7 +67,7 @@ class _ConfigState(msgspec.Struct, frozen=True, array_like=True):
     """Whether this view is empty only because the client's token needs to be renewed."""
 
 
-class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
+class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     """The state machine that stores all of the cluster's config documents."""
 
     number = NUMBER
@@ -285,7 +285,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         if state.is_withheld:
             return
         # Other threads keep reading meanwhile, so fill the tables before they become visible.
-        loaded = ConfigMachine()
+        loaded = ConfigStateMachine()
         loaded.audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
         for item in state.documents:
             loaded._store(item)

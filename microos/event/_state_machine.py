@@ -32,7 +32,7 @@ from microos.event._ids import IdWindow, IdWindowSnapshot
 from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
 from microos.event._topic import require_publishable
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.state_machine import TypedStateMachine
 
 NUMBER = 3
 
@@ -184,7 +184,7 @@ class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     is_paused: bool = False
 
 
-class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
+class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
     """The replicated state machine that stores the cluster's durable events."""
 
     number = NUMBER

@@ -78,7 +78,7 @@ class CommandOutcome(msgspec.Struct, frozen=True):
     """The encoded result or `CommandRejected`, which is cached for retries."""
     events: tuple[object, ...] = ()
     """Events for local listeners. They are delivered in log order and never persisted."""
-    machines: AdmissionChange | None = None
+    admission_change: AdmissionChange | None = None
     """Set if the command has changed the admitted machines. Revoked ones lose what they hold."""
 
 
@@ -118,16 +118,16 @@ class StateMachine(Protocol):
         """Assert all invariants."""
 
 
-class TypedMachine(ABC, Generic[C, R, S]):
+class TypedStateMachine(ABC, Generic[C, R, S]):
     """Base class of the built-in state machines, which handles encoding and decoding for them.
 
-        class Counter(TypedMachine[Add | Reset, Total, CounterState]): ...
+        class Counter(TypedStateMachine[Add | Reset, Total, CounterState]): ...
 
         total = await kernel.log.execute(Counter, Add(1), timeout=5.0)
 
-    The type arguments are the machine's command, result and snapshot types. Calling the snapshot
-    type without arguments must yield the empty state. `execute` rejects a command by raising a
-    `MicroosError`, which is re-raised on the node that submitted the command.
+    The type arguments are the state machine's command, result and snapshot types. Calling the
+    snapshot type without arguments must yield the empty state. `execute` rejects a command by
+    raising a `MicroosError`, which is re-raised on the node that submitted the command.
     """
 
     number: int
@@ -180,7 +180,7 @@ class TypedMachine(ABC, Generic[C, R, S]):
         """Return the part of the state that the client may read. By default there is none.
 
         The client never applies commands. It loads each new view, and its listeners then receive
-        `MachineRestored`.
+        `StateMachineRestored`.
         """
         return self._empty_state()
 

@@ -30,9 +30,9 @@ from microos.task._commands import (
     TaskOperation,
 )
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
-from microos.task._machine import STEPS_MAX, TaskMachine
 from microos.task._record import TaskRecord, TaskReference, event_key, id_of, task_key
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
+from microos.task._state_machine import STEPS_MAX, TaskStateMachine
 
 NAME = "mailer.send"
 TTL = 100.0
@@ -43,13 +43,13 @@ class Driver:
     """Applies commands to a state machine, and checks its invariants after each."""
 
     def __init__(self, quota: int = limits.MIB) -> None:
-        self.machine = TaskMachine()
+        self.state_machine = TaskStateMachine()
         self.time = 0.0
         self.limits = TaskLimits(quota, TTL)
         self.advance()
 
     def __getitem__(self, id: str) -> TaskRecord:
-        task = self.machine.tasks.recall(task_key(NAME, id))
+        task = self.state_machine.tasks.recall(task_key(NAME, id))
         assert task is not None
         return task
 
@@ -58,8 +58,8 @@ class Driver:
         return CommandStamp(1, Index(1), Term(1), int(self.time * 1e6))
 
     def execute(self, command: Command, session: int = 1) -> str:
-        verdicts = self.machine.execute(command, SessionId(session), self.stamp, []).verdicts
-        self.machine.check()
+        verdicts = self.state_machine.execute(command, SessionId(session), self.stamp, []).verdicts
+        self.state_machine.check()
         return " ".join(verdicts)
 
     def apply(self, *operations: TaskOperation, session: int = 1) -> str:
@@ -80,14 +80,14 @@ class Driver:
         self.apply(request, session=session)
 
     def lose(self, session: int) -> None:
-        self.machine.on_sessions_ended((SessionId(session),), self.stamp)
-        self.machine.check()
+        self.state_machine.on_sessions_ended((SessionId(session),), self.stamp)
+        self.state_machine.check()
 
     def finish(self, id: str, kind: Any = "succeeded", **fields: Any) -> None:
         self.apply(FinishAttempt(id, self[id].name, self[id].fence, AttemptOutcome(kind, **fields)))
 
     def running(self, session: int = 1) -> list[str]:
-        attempts = self.machine.workers.state.workers[session].attempts
+        attempts = self.state_machine.workers.state.workers[session].attempts
         return [id_of(each.key) for each in attempts.values()]
 
 
@@ -258,7 +258,7 @@ def test_a_long_chain_fails_in_steps_and_can_be_retried_in_order(driver: Driver)
     driver.apply(*(EnqueueTask(id, NAME, b"", after=(TaskReference(on),)) for id, on in links))
 
     driver.apply(ChangeTask(ids[0], NAME, "cancel"))
-    assert driver[ids[-1]].state == "blocked" and driver.machine.has_unfinished_steps
+    assert driver[ids[-1]].state == "blocked" and driver.state_machine.has_unfinished_steps
     driver.advance()
     assert driver[ids[-1]].error == f"its dependency {ids[-2]!r} has failed"
 
@@ -292,7 +292,7 @@ def test_the_errors_of_a_failing_backlog_do_not_outgrow_the_quota() -> None:
     for id in ids * 3:
         driver.finish(id, "failed", error="e" * 1000, traceback="t" * 8000)
 
-    assert driver.machine.tasks.size < 1.5 * 20_000
+    assert driver.state_machine.tasks.size < 1.5 * 20_000
 
 
 def test_failed_tasks_leave_room_for_new_results_but_outlast_old_ones() -> None:
@@ -339,10 +339,10 @@ def test_a_published_event_keeps_its_id_taken(driver: Driver) -> None:
     event = DelayEvent(encode(EventRecord("reminder", "", "r-1", 0, "", b"")), 1.0, True)
     driver.apply(event)
     key = event_key("reminder", "r-1")
-    driver.execute(SettleDelayedEvents(published=((key, driver.machine.tasks[key].serial),)))
+    driver.execute(SettleDelayedEvents(published=((key, driver.state_machine.tasks[key].serial),)))
 
     assert driver.apply(event) == "ignored"
-    assert len(driver.machine.tasks) == 0
+    assert len(driver.state_machine.tasks) == 0
 
 
 def test_no_delayed_event_is_stored_after_one_that_did_not_fit() -> None:
@@ -359,7 +359,7 @@ def test_a_tick_is_not_enqueued_again_after_its_run_has_expired(driver: Driver) 
     driver.apply(ChangeTask("t", NAME, "delete"))
 
     assert driver.execute(tick) == "ignored"
-    assert len(driver.machine.tasks) == 0
+    assert len(driver.state_machine.tasks) == 0
 
 
 def test_the_number_of_schedules_is_limited(
@@ -379,7 +379,7 @@ def test_nobody_can_suppress_a_tick_by_taking_its_id(driver: Driver, taken_by: s
 
     driver.execute(AdvanceSchedule(NAME, 1.0, spec, 2.0, 3.0, run=ScheduledRun("t", b"", b"")))
 
-    assert driver[driver.machine.schedules[NAME].last_run].state == "queued"
+    assert driver[driver.state_machine.schedules[NAME].last_run].state == "queued"
 
 
 def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
@@ -406,7 +406,7 @@ def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
             )
             register = RegisterWorker(rng.randrange(9), "n", "n", (function,))
             return register if rng.random() < 0.8 else PauseWorker(rng.randrange(9), 0)
-    task = driver.machine.tasks.get(task_key(name, id))
+    task = driver.state_machine.tasks.get(task_key(name, id))
     kinds: Any = "succeeded failed rejected mismatched crashed interrupted unstarted expired"
     outcome = AttemptOutcome(rng.choice(kinds.split()), "error", bytes(500), "", time)
     return FinishAttempt(id, name, task.fence if task else 0, outcome)
@@ -423,7 +423,7 @@ def test_a_replica_that_restarts_from_any_snapshot_stays_identical(seed: int) ->
         session = rng.randint(1, 3)
         is_lost = rng.random() < 0.05
         seconds = rng.choice([0.0, 0.0, 0.1, 3.0])
-        restarted.machine.restore(restarted.machine.snapshot())
+        restarted.state_machine.restore(restarted.state_machine.snapshot())
         for driver in (steady, restarted):
             driver.apply(*operations, session=session)
             if is_lost:
@@ -431,4 +431,4 @@ def test_a_replica_that_restarts_from_any_snapshot_stays_identical(seed: int) ->
             if seconds:
                 driver.advance(seconds)
 
-        assert restarted.machine.snapshot() == steady.machine.snapshot()
+        assert restarted.state_machine.snapshot() == steady.state_machine.snapshot()

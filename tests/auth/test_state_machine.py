@@ -13,16 +13,6 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos._security.access import AuditContext, Rule
-from microos.auth._machine import (
-    ACCESS_TOKEN_TTL_MAX,
-    CODE_TTL,
-    LOGIN_TTL,
-    LOGINS_PER_ACCOUNT,
-    RETRY_WINDOW,
-    REVOCATION_RETENTION,
-    SECOND,
-    AuthMachine,
-)
 from microos.auth._messages import (
     AddRule,
     AddSigningKey,
@@ -45,8 +35,18 @@ from microos.auth._messages import (
     StoredAccount,
     UpdateAccount,
 )
+from microos.auth._state_machine import (
+    ACCESS_TOKEN_TTL_MAX,
+    CODE_TTL,
+    LOGIN_TTL,
+    LOGINS_PER_ACCOUNT,
+    RETRY_WINDOW,
+    REVOCATION_RETENTION,
+    SECOND,
+    AuthStateMachine,
+)
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandRejected
+from microos.raft.state_machine import CommandRejected
 
 ABOUT = AuditContext(0, "ann", "n0")
 NAMES = ("ann", "web", "billing")
@@ -63,7 +63,7 @@ class Log:
     """Applies commands to a state machine, periodically replacing it with a restored snapshot."""
 
     def __init__(self) -> None:
-        self.machine = AuthMachine()
+        self.state_machine = AuthStateMachine()
         self.index = 0
         self.now = 0
 
@@ -71,21 +71,21 @@ class Log:
         body = command if isinstance(command, bytes) else encode(command)
         self.index += 1
         stamp = CommandStamp(1, Index(self.index), Term(1), self.now * SECOND)
-        outcome = self.machine.apply(SessionId(1), body, stamp)
-        self.machine.check()
+        outcome = self.state_machine.apply(SessionId(1), body, stamp)
+        self.state_machine.check()
         if self.index % 5 == 0:
-            snapshot = self.machine.snapshot()
-            self.machine = AuthMachine()
-            self.machine.restore(snapshot)
-            self.machine.check()
-            assert self.machine.snapshot() == snapshot
-        return AuthMachine.decode_result(outcome.result)
+            snapshot = self.state_machine.snapshot()
+            self.state_machine = AuthStateMachine()
+            self.state_machine.restore(snapshot)
+            self.state_machine.check()
+            assert self.state_machine.snapshot() == snapshot
+        return AuthStateMachine.decode_result(outcome.result)
 
     def authorize(
         self, number: int, client: str, user: str, *, age: int = 0
     ) -> AuthResult | CommandRejected:
         """Issue a code for a user from a node that is `age` changes behind."""
-        valid_from = self.machine.accounts.get(user, StoredAccount(user)).valid_from - age
+        valid_from = self.state_machine.accounts.get(user, StoredAccount(user)).valid_from - age
         code = AuthorizationCode(secret(number), client, user, ("read",), "https://x", "challenge")
         code = msgspec.structs.replace(code, valid_from=max(0, valid_from))
         return self.do(IssueCode(ABOUT, code))
@@ -121,9 +121,9 @@ class Model:
         now = self.log.now
         self.logins = {id: login for id, login in self.logins.items() if login.ends > now}
         getattr(self, action)(one, two)
-        machine = self.log.machine
-        assert {a.name: a.is_disabled for a in machine.accounts.values()} == self.disabled
-        assert {id: login.refresh for id, login in machine.logins.items()} == {
+        state_machine = self.log.state_machine
+        assert {a.name: a.is_disabled for a in state_machine.accounts.values()} == self.disabled
+        assert {id: login.refresh for id, login in state_machine.logins.items()} == {
             id: secret(login.token) for id, login in self.logins.items()
         }
 
@@ -138,7 +138,7 @@ class Model:
     def change(self, one: int, two: int) -> None:
         """Disable or enable an account, sometimes with a stale version."""
         name, disabled = NAMES[one % 3], two % 5 == 0
-        present = self.log.machine.accounts.get(name, StoredAccount(name))
+        present = self.log.state_machine.accounts.get(name, StoredAccount(name))
         account = StoredAccount(
             name, version=present.version - (two % 4 == 3), is_disabled=disabled
         )
@@ -195,7 +195,7 @@ class Model:
         if ends > self.log.now and sender == client:
             if code in self.used:
                 if self.logins.pop(self.used[code], None):
-                    assert next(reversed(self.log.machine.login_audit)).action == "end login"
+                    assert next(reversed(self.log.state_machine.login_audit)).action == "end login"
             else:
                 self.used[code] = id
                 is_valid = self.is_active(client, user)
@@ -216,7 +216,7 @@ class Model:
             assert isinstance(response, CommandRejected)
         elif login.token != used and not self.is_repetition(login, used):
             assert isinstance(response, CommandRejected)
-            assert [*self.log.machine.login_audit][-1].action == "end login"
+            assert [*self.log.state_machine.login_audit][-1].action == "end login"
             del self.logins[id]
         elif self.is_active(login.client, login.user):
             assert isinstance(response, LoginGranted)
@@ -236,12 +236,12 @@ class Model:
     def revoke(self, one: int, two: int) -> None:
         id = self.tokens[one % len(self.tokens)][0] if self.tokens else "unknown"
         assert self.log.do(RevokeAccess(ABOUT, id)) == AuthCommandApplied()
-        assert id in self.log.machine.revoked
+        assert id in self.log.state_machine.revoked
         self.logins.pop(id, None)
 
     def other(self, one: int, two: int) -> None:
         """Submit commands that change keys and policy rules."""
-        newest = next(reversed(self.log.machine.keys), "")
+        newest = next(reversed(self.log.state_machine.keys), "")
         after = newest if one % 4 else "another"
         self.log.do(
             AddSigningKey(ABOUT, SigningKey(f"key-{self.log.index}", bytes(64), b""), after)
@@ -283,7 +283,7 @@ def test_commands_that_cannot_be_decoded_are_rejected(command: bytes) -> None:
 
     log.do(command)
 
-    assert list(log.machine.accounts) == ["ann"]
+    assert list(log.state_machine.accounts) == ["ann"]
 
 
 def test_a_revocation_outlives_every_token_that_it_revokes() -> None:
@@ -293,10 +293,10 @@ def test_a_revocation_outlives_every_token_that_it_revokes() -> None:
     # The issuing node's clock is fast and the verifying node's clock is slow.
     log.now = ACCESS_TOKEN_TTL_MAX + 59
     log.do(SetPolicyMode(ABOUT, "off"))
-    assert "token" in log.machine.revoked
+    assert "token" in log.state_machine.revoked
     log.now += 1
     log.do(SetPolicyMode(ABOUT, "off"))
-    assert "token" not in log.machine.revoked
+    assert "token" not in log.state_machine.revoked
 
 
 def test_a_replaced_key_is_kept_until_its_last_token_has_expired() -> None:
@@ -307,10 +307,10 @@ def test_a_replaced_key_is_kept_until_its_last_token_has_expired() -> None:
 
     log.now = REVOCATION_RETENTION
     log.do(SetPolicyMode(ABOUT, "off"))
-    assert list(log.machine.keys) == ["old", "new"]
+    assert list(log.state_machine.keys) == ["old", "new"]
     log.now = REVOCATION_RETENTION + 1
     log.do(SetPolicyMode(ABOUT, "off"))
-    assert list(log.machine.keys) == ["new"]
+    assert list(log.state_machine.keys) == ["new"]
 
 
 def test_a_faulty_member_that_repeats_ids_breaks_no_invariant() -> None:
@@ -318,7 +318,7 @@ def test_a_faulty_member_that_repeats_ids_breaks_no_invariant() -> None:
     log = Log()
     for id, after in (("old", ""), ("new", "old"), ("old", "new")):
         log.do(AddSigningKey(ABOUT, SigningKey(id, bytes(64), b""), after))
-    assert [*log.machine.keys] == ["old", "new"]
+    assert [*log.state_machine.keys] == ["old", "new"]
 
     for name in ("web", "ann"):
         log.do(CreateAccount(ABOUT, StoredAccount(name)))
@@ -353,10 +353,10 @@ def test_revocations_and_logins_work_while_there_are_too_many_revocations(
 
     assert log.do(RevokeAccess(ABOUT, "another", "bob")) == AuthCommandApplied()
 
-    machine = log.machine
-    assert [*machine.revoked] == ["token"]
-    assert machine.accounts["bob"].valid_from == machine.revision
-    assert [*machine.logins] == ["login"]
+    state_machine = log.state_machine
+    assert [*state_machine.revoked] == ["token"]
+    assert state_machine.accounts["bob"].valid_from == state_machine.revision
+    assert [*state_machine.logins] == ["login"]
 
 
 def test_one_user_cannot_keep_others_from_logging_in(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -384,7 +384,7 @@ def test_one_user_cannot_log_others_out(monkeypatch: pytest.MonkeyPatch) -> None
         )
         assert isinstance(log.do(exchange), LoginGranted)
 
-    assert "ann-0" in log.machine.logins
+    assert "ann-0" in log.state_machine.logins
 
 
 def test_logins_and_rejections_do_not_evict_other_records_from_the_audit_log(
@@ -401,13 +401,13 @@ def test_logins_and_rejections_do_not_evict_other_records_from_the_audit_log(
         log.do(RevokeAccess(ABOUT, f"token-{number}"))
         log.do(RecordRejection(ABOUT, Rejection("reject token", "forged", "")))
 
-    assert [record.target for record in log.machine.audit] == ["web", "ann"]
-    assert len(list(log.machine.login_audit)) == 5
-    counts = {action: len([*trail]) for action, trail in log.machine.rejections.items()}
+    assert [record.target for record in log.state_machine.audit] == ["web", "ann"]
+    assert len(list(log.state_machine.login_audit)) == 5
+    counts = {action: len([*trail]) for action, trail in log.state_machine.rejections.items()}
     assert (counts["reject token"], counts["reject backup"]) == (3, 1)
     for mode in ("off", "enforce") * 4:
         log.do(SetPolicyMode(ABOUT, mode))
-    assert [record.action for record in log.machine.audit] == ["set policy mode"] * 5
+    assert [record.action for record in log.state_machine.audit] == ["set policy mode"] * 5
 
 
 def test_codes_and_refresh_tokens_expire_although_log_time_paused() -> None:
