@@ -54,7 +54,7 @@ EXEMPT = {
     "blocking.py": ("*", "threaded applications"),
     "event/_kafka/": ("*", "clients of real servers"),
     "_cluster/engines.py": ("_probe", "probes real servers in threads"),
-    "kv/_engine.py": ("*", "clients of real servers"),
+    "kv/_engine_client.py": ("*", "clients of real servers"),
     "kv/_redis.py": ("*", "clients of real servers"),
     "kv/_memcached.py": ("*", "clients of real servers"),
     "db/_backend.py": ("*", "the type of times; it reads no clock"),

@@ -485,7 +485,7 @@ def test_wrong_credentials_and_untrusted_certificates_fail_at_startup(
             "`url` argument": partial(node.db.serve, "shop")
         }
         if name in ("postgresql", "mariadb"):
-            attempts["`engine` argument"] = partial(
+            attempts["`sqlalchemy_engine` argument"] = partial(
                 node.db.outbox, table=outbox_table(sa.MetaData())
             )
 

@@ -1,6 +1,6 @@
 # Alerting rules for microos, for Prometheus 2.42 or later.
 #
-# Most rules select a finding of the health engine, so Prometheus, the console and `microos doctor`
+# Most rules select a finding of the health evaluator, so Prometheus, the console and `microos doctor`
 # agree. To change a threshold, use the nodes' settings. `runbook` is a path in the microos
 # repository; prefix it with the address of your copy to make it clickable.
 #

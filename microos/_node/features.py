@@ -39,7 +39,7 @@ from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
 from microos.metrics._reporter import MetricReporter
 from microos.monitor._checks import CheckRunner
-from microos.monitor._engine import HealthEngine
+from microos.monitor._evaluator import HealthEvaluator
 from microos.monitor._inventory import Inventory
 from microos.monitor._inventory_recorder import InventoryRecorder
 from microos.monitor._monitor import Monitor
@@ -243,7 +243,7 @@ def build_features(
         sync=sync,
         task_inspector=task_inspector,
     )
-    monitor = Monitor(kernel, discovery, inventory, health_reports, HealthEngine(sources))
+    monitor = Monitor(kernel, discovery, inventory, health_reports, HealthEvaluator(sources))
     if not kernel.local.never_holds_log:
         InventoryRecorder(kernel, discovery, inventory).register()
     if settings.event.platform and settings.client:

@@ -1,4 +1,4 @@
-"""Copies the records of one database to another, for moving to a different engine."""
+"""Copies the records of one database to another, for moving to a different backend."""
 
 from __future__ import annotations
 

@@ -275,7 +275,7 @@ class Databases(Handle):
         self._offer(service)
         served.announce()
 
-    async def outbox(self, engine: Any, table: Any) -> Outbox:
+    async def outbox(self, sqlalchemy_engine: Any, table: Any) -> Outbox:
         """Return an outbox for your own SQLAlchemy transactions, and start relaying its events.
 
         Call this once in each process. The instances of a service elect one relay for the table,
@@ -283,8 +283,8 @@ class Databases(Handle):
         cluster, and it never changes the schema. Cancelling it has no side effects.
 
         Args:
-            engine: Your `Engine` or `AsyncEngine`, or its URL. The relay opens two connections of
-                its own with the URL, so it doesn't see the engine's `connect_args`.
+            sqlalchemy_engine: Your `Engine` or `AsyncEngine`, or its URL. The relay opens two
+                connections of its own with the URL, so it doesn't see your `connect_args`.
             table: The result of `outbox_table`. Your migrations must already have created it.
 
         Raises:
@@ -299,7 +299,9 @@ class Databases(Handle):
         kernel = self._kernel
         # Importing SQLAlchemy and a driver takes a while, so keep it off the event loop.
         module = await kernel.runtime.work(partial(import_module, "microos.db._outbox_table"))
-        store = await kernel.runtime.work(partial(module.ApplicationOutbox, kernel, engine, table))
+        store = await kernel.runtime.work(
+            partial(module.ApplicationOutbox, kernel, sqlalchemy_engine, table)
+        )
         task = store.leader_task(self._writer)
         with acting_as(None):
             kernel.access.require("lock.write", task.election)

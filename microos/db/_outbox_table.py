@@ -65,10 +65,12 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
 class ApplicationOutbox:
     """The `OutboxStore` for a table in the application's database."""
 
-    def __init__(self, kernel: Kernel, engine: Any, table: sa.Table) -> None:
-        url = getattr(engine, "url", engine)
+    def __init__(self, kernel: Kernel, sqlalchemy_engine: Any, table: sa.Table) -> None:
+        url = getattr(sqlalchemy_engine, "url", sqlalchemy_engine)
         if not isinstance(url, str | sa.URL):
-            raise TypeError(f"engine must be a SQLAlchemy engine or URL, got {type(url).__name__}")
+            raise TypeError(
+                f"sqlalchemy_engine must be an Engine or a URL, got {type(url).__name__}"
+            )
         if not isinstance(table, sa.Table):
             raise TypeError(f"table must come from outbox_table, got {type(table).__name__}")
         self._kernel = kernel
@@ -191,7 +193,7 @@ class ApplicationOutbox:
                 error,
                 kind,
                 where=f"cannot use the outbox table {self._table.fullname!r}",
-                argument="the `engine` argument of db.outbox",
+                argument="the `sqlalchemy_engine` argument of db.outbox",
                 secrets=[self._connections.url.password or ""],
                 is_check=is_check,
             )

@@ -113,11 +113,11 @@ class SQLBackend(SQLConnections):
     def __init__(self, url: str, threads: int) -> None:
         super().__init__(url, threads)
         self.blocks = not self.is_in_memory
-        self._quote = self.engine.dialect.identifier_preparer.quote_identifier
+        self._quote = self.sqlalchemy_engine.dialect.identifier_preparer.quote_identifier
         self._marker = "?" if self.kind == "sqlite" else "%s"
         # Insert a batch with one statement, because a driver's `executemany` gives up the GIL for
         # each row.
-        self.engine.dialect.use_insertmanyvalues_wo_returning = True
+        self.sqlalchemy_engine.dialect.use_insertmanyvalues_wo_returning = True
         self._file: tuple[int, int] | None = None
         """The device and inode numbers of the open SQLite file."""
 
@@ -126,7 +126,7 @@ class SQLBackend(SQLConnections):
     def identify(self, proposed: str) -> str:
         if self._file_identity() != self._file:
             # The file was deleted or replaced, and open connections would keep it.
-            self.engine.dispose()
+            self.sqlalchemy_engine.dispose()
         self.require_primary()
         try:
             row = self.read(ID_TABLE, "id")

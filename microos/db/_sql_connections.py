@@ -1,8 +1,9 @@
-"""Connections to SQLite, PostgreSQL, MySQL and MariaDB, through a SQLAlchemy engine.
+"""Connections to SQLite, PostgreSQL, MySQL and MariaDB, through SQLAlchemy's `Engine`.
 
-The driver in a URL is ignored, so that an application can pass the URL of its own engine: we always
-connect with `sqlite3`, psycopg or PyMySQL. Connections are in autocommit mode, which saves a read
-two round trips, and every write runs in an explicit transaction, so only a commit can be in doubt.
+The driver in a URL is ignored, so that an application can pass the URL of its own `Engine`: we
+always connect with `sqlite3`, psycopg or PyMySQL. Connections are in autocommit mode, which saves a
+read two round trips, and every write runs in an explicit transaction, so only a commit can be in
+doubt.
 
 A read-only server counts as down, even for reads. It may be a demoted primary, whose stale rows
 would fail conditional writes with a `ConflictError`, and whose outbox would be relayed over and
@@ -164,7 +165,7 @@ class SQLConnections:
         )
         url, self._options = _connect_arguments(self.url)
         try:
-            self.engine = sa.create_engine(
+            self.sqlalchemy_engine = sa.create_engine(
                 url,
                 connect_args=self._options,
                 isolation_level="AUTOCOMMIT",
@@ -181,7 +182,7 @@ class SQLConnections:
             raise ImportError(missing_extra(f"a {self.kind}:// URL", self.kind)) from error
         except sa.exc.ArgumentError:
             raise _invalid_url(self.kind, "bad format") from None
-        self.driver: Any = self.engine.dialect.loaded_dbapi
+        self.driver: Any = self.sqlalchemy_engine.dialect.loaded_dbapi
         if self.kind == "mysql":
             try:
                 signature(self.driver.Connection).bind(**self._options)
@@ -189,10 +190,10 @@ class SQLConnections:
                 raise ValueError(
                     f"the database URL contains an option that PyMySQL does not support: {error}"
                 ) from None
-        sa.event.listen(self.engine, "do_connect", self._open)
-        sa.event.listen(self.engine, "connect", self._configure)
+        sa.event.listen(self.sqlalchemy_engine, "do_connect", self._open)
+        sa.event.listen(self.sqlalchemy_engine, "connect", self._configure)
         if self.kind != "sqlite":
-            sa.event.listen(self.engine, "checkout", self._require_open)
+            sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_open)
 
     @property
     def is_missing(self) -> bool:
@@ -227,7 +228,7 @@ class SQLConnections:
             return
         with self.connect(is_raw=True) as connection:
             if self._is_read_only(connection):
-                self.engine.dispose()
+                self.sqlalchemy_engine.dispose()
                 raise self.driver.OperationalError("the server is read-only")
 
     def _configure(self, connection: Any, _: object) -> None:
@@ -266,17 +267,19 @@ class SQLConnections:
     @contextmanager
     def connect(self, *, is_raw: bool = False) -> Iterator[Any]:
         """Check out a SQLAlchemy `Connection`, or the driver's connection if `is_raw`."""
-        pool = self.engine.pool
+        pool = self.sqlalchemy_engine.pool
         try:
-            with closing(pool.connect() if is_raw else self.engine.connect()) as connection:
+            with closing(
+                pool.connect() if is_raw else self.sqlalchemy_engine.connect()
+            ) as connection:
                 yield connection
         except (sa.exc.DBAPIError, self.driver.Error) as error:
             cause = getattr(error, "orig", None) or error  # The wrapper quotes the parameters.
             if _code_of(cause) in DEMOTED | SESSION_REPLACED:
-                self.engine.dispose()
+                self.sqlalchemy_engine.dispose()
             raise cause from None
         finally:
-            if self._is_closed or pool is not self.engine.pool:
+            if self._is_closed or pool is not self.sqlalchemy_engine.pool:
                 pool.dispose()
 
     @contextmanager
@@ -324,7 +327,7 @@ class SQLConnections:
         That includes connections that an abandoned thread, such as a probe, opens later.
         """
         self._is_closed = True
-        self.engine.pool.dispose()
+        self.sqlalchemy_engine.pool.dispose()
 
 
 def _code_of(error: BaseException | None) -> str | int | None:
@@ -373,7 +376,7 @@ def _invalid_url(kind: str, problem: str) -> ValueError:
 
 
 def _connect_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
-    """Return the URL and the `connect_args` of an engine. The URL's own options take precedence."""
+    """Return the URL and the `connect_args` of an `Engine`. The URL's options take precedence."""
     kind = url.get_backend_name()
     query: dict[str, Any] = dict(url.query)
     if kind == "sqlite":

@@ -516,9 +516,9 @@ class ConsumerCore:
         begins, self._startable = self._startable, []
         for event in begins:
             self._deliver(event, work)
-        # Reserve handler slots for events whose attempt must be committed before delivery.
+        # Reserve handler capacity for events whose attempt must be committed before delivery.
         # Otherwise, a backlog would starve them.
-        wanted = len(work) + self._free_slots - len(self._doubtful)
+        wanted = len(work) + self._free_capacity - len(self._doubtful)
         while self._ready and len(work) < wanted:
             self._deliver(self._ready.popleft(), work)
         return work
@@ -529,7 +529,7 @@ class ConsumerCore:
         return self._suspect is not None
 
     @property
-    def _free_slots(self) -> int:
+    def _free_capacity(self) -> int:
         """The number of additional deliveries that may start without exceeding the limit."""
         if self._suspects or self._suspect is not None:
             return 0
@@ -639,7 +639,7 @@ class ConsumerCore:
     def _can_announce(self) -> bool:
         if self._suspects:
             return not (self._running or self._announced or self._startable) and self._may_isolate()
-        return bool(self._doubtful) and self._free_slots > 0
+        return bool(self._doubtful) and self._free_capacity > 0
 
     def prepare_commit(self, queued: Collection[int] = ()) -> tuple[PartitionProgress, ...]:
         """Return the progress made since the last call, for the caller to commit.

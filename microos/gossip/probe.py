@@ -138,11 +138,12 @@ class ProbeSchedule:
             size: The number of live members, including this node.
             usable: A predicate for whether a member may be probed now.
         """
-        slot, self._turn = self._turn, (self._turn + 1) % 3
+        turn = self._turn
+        self._turn = (turn + 1) % 3
         # In a cluster of up to three members, every peer is monitored, so round-robin probing is
         # sufficient.
-        if size > 3 and slot < len(monitored) and usable(monitored[slot]):
-            return monitored[slot]
+        if size > 3 and turn < len(monitored) and usable(monitored[turn]):
+            return monitored[turn]
         return self._round_robin(usable)
 
     def refill(self, nodes: list[NodeId]) -> None:

@@ -44,7 +44,7 @@ BackendResult = bytes | MicroosError | None
 
 
 class BucketBackend(Protocol):
-    """A client for one engine. Its methods block, and must be thread-safe."""
+    """The driver for one kind of engine. Its methods block, and must be thread-safe."""
 
     volatility: str | None
     """Why the engine may lose acknowledged writes: empty if it won't, and None until probed."""

@@ -101,7 +101,7 @@ class ResultCache(msgspec.Struct, eq=False):
 
     async def clear(self, prefix: bytes) -> None:
         """Invalidate every key that starts with `prefix`."""
-        slots = trio.Semaphore(CLEAR_CONCURRENCY)
+        permits = trio.Semaphore(CLEAR_CONCURRENCY)
         failure: MicroosError | None = None
 
         async def invalidate(key: bytes) -> None:
@@ -111,12 +111,12 @@ class ResultCache(msgspec.Struct, eq=False):
             except MicroosError as error:
                 failure = error
                 nursery.cancel_scope.cancel()
-            slots.release()
+            permits.release()
 
         async with trio.open_nursery() as nursery:
             try:
                 async for key, _ in self.claims.scan(prefix):
-                    await slots.acquire()
+                    await permits.acquire()
                     nursery.start_soon(invalidate, key)
             except MicroosError as error:
                 failure = error

@@ -1,7 +1,7 @@
 """Buckets that the `kv.backend` and `kv.backends` settings assign to an external engine.
 
-    trusted node       bucket ─▶ authorize ─────────────────────────────────▶ `BucketEngine`
-    untrusted client   bucket ─▶ `RelayedEngine` ─▶ a member: authorize ─▶ its `BucketEngine`
+    trusted node       bucket ─▶ authorize ─────────────────────────────────▶ `EngineClient`
+    untrusted client   bucket ─▶ `RelayedEngine` ─▶ a member: authorize ─▶ its `EngineClient`
 
 An untrusted client never connects to an engine, because the credentials would let it bypass the
 policy. Its settings only tell it which buckets to relay. The platform's own buckets always stay in
@@ -53,7 +53,13 @@ from microos.kv._bucket import (
     require_access,
 )
 from microos.kv._driver import StoreDriver
-from microos.kv._engine import BucketEngine, EngineRead, EngineRequest, EngineScan, EngineWrite
+from microos.kv._engine_client import (
+    EngineClient,
+    EngineRead,
+    EngineRequest,
+    EngineScan,
+    EngineWrite,
+)
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import (
     NO_VERSION,
@@ -103,28 +109,32 @@ class BucketEngines:
         items = [item.partition("=") for item in settings.backends]
         items.sort(key=lambda item: ("*" in item[0], -len(item[0].replace("*", ""))))
         routes = [(f"kv.backends[{pattern!r}]", pattern, url) for pattern, _, url in items]
-        self._routes: list[tuple[str, BucketEngine | RelayedEngine | None]] = []
-        engines: dict[str, BucketEngine] = {}
+        self._routes: list[tuple[str, EngineClient | RelayedEngine | None]] = []
+        clients: dict[str, EngineClient] = {}
         for setting, pattern, url in [*routes, ("kv.backend", "*", settings.backend or "cluster")]:
-            engine: BucketEngine | RelayedEngine | None = None if url == "cluster" else relayed
-            if engine is not None and not kernel.local.is_untrusted:
+            engine_client: EngineClient | RelayedEngine | None = (
+                None if url == "cluster" else relayed
+            )
+            if engine_client is not None and not kernel.local.is_untrusted:
                 if url == "member":
                     problem = "only an untrusted client goes through a member; give the URL"
                     raise SettingsError([f"{setting}: {problem}"])
-                engine = engines[url] = engines.get(url) or BucketEngine(kernel, setting, url)
-                kernel.engines.add(setting, url, engine.backend.probe)
-            self._routes.append((pattern.replace("[", "[[]").replace("?", "[?]"), engine))
+                engine_client = clients[url] = clients.get(url) or EngineClient(
+                    kernel, setting, url
+                )
+                kernel.engines.add(setting, url, engine_client.backend.probe)
+            self._routes.append((pattern.replace("[", "[[]").replace("?", "[?]"), engine_client))
 
-    def engine_of(self, bucket: str) -> BucketEngine | RelayedEngine | None:
-        """Return the engine that stores a bucket, or None if the cluster does."""
+    def engine_client_of(self, bucket: str) -> EngineClient | RelayedEngine | None:
+        """Return the client of the engine that stores a bucket, or None if the cluster does."""
         if isinstance(bucket, str) and not bucket.startswith(RESERVED_PREFIXES):
-            for pattern, engine in self._routes:
+            for pattern, engine_client in self._routes:
                 if fnmatchcase(bucket, pattern):
-                    return engine
+                    return engine_client
         return None
 
     def is_external(self, bucket: str) -> bool:
-        return self.engine_of(bucket) is not None
+        return self.engine_client_of(bucket) is not None
 
     def require_embedded(self, bucket: str) -> None:
         """Reject an untrusted client that looks for an external bucket in the cluster."""
@@ -138,8 +148,8 @@ class BucketEngines:
     def bucket(
         self, options: BucketOptions, durable: bool, evict: bool = False, near_cache: bool = False
     ) -> Bucket[Any]:
-        engine = self.engine_of(options.name)
-        assert engine is not None
+        engine_client = self.engine_client_of(options.name)
+        assert engine_client is not None
         if near_cache and not self._has_reported_near_cache:
             self._has_reported_near_cache = True
             _logger.warning(
@@ -147,7 +157,7 @@ class BucketEngines:
                 "the server; to cache it, keep the bucket in the cluster with kv.backends",
                 options.name,
             )
-        return EngineBucket(options, self, engine, durable=durable, evict=evict)
+        return EngineBucket(options, self, engine_client, durable=durable, evict=evict)
 
     async def find_buckets(self, wait: float, problems: list[str] | None = None) -> list[str]:
         """Return the names of the non-empty external buckets that the current actor may read.
@@ -158,18 +168,20 @@ class BucketEngines:
         """
         request = EngineScan("", False, b"", b"", limits.KV_ENGINE_RELAYED_PAGE)
         found: list[str] = []
-        engines = dict.fromkeys(engine for _, engine in self._routes if engine is not None)
-        for engine in engines:
-            share = wait if problems is None else wait / (len(engines) + 1)
+        clients = dict.fromkeys(
+            engine_client for _, engine_client in self._routes if engine_client is not None
+        )
+        for engine_client in clients:
+            share = wait if problems is None else wait / (len(clients) + 1)
             try:
-                keys = _checked(await engine.run(None, request, share))
+                keys = _checked(await engine_client.run(None, request, share))
             except MicroosError as error:
                 if problems is None:
                     raise
                 problems.append(str(error))
             else:
                 names = [key.decode(errors="replace") for key in keys]
-                found += [name for name in names if self.engine_of(name) is engine]
+                found += [name for name in names if self.engine_client_of(name) is engine_client]
         return [name for name in found if is_visible(self.kernel.access, name)]
 
     async def _serve(self, request: EngineRequest, wait: float) -> RelayedResults:
@@ -183,7 +195,7 @@ class BucketEngines:
                 require_access(self.kernel.access, "kv.write", request.bucket)
             if not isinstance(request, EngineWrite) or request.amount is not None:
                 require_access(self.kernel.access, "kv.read", request.bucket)
-            if (engine := self.engine_of(request.bucket)) is None:
+            if (engine_client := self.engine_client_of(request.bucket)) is None:
                 raise RejectedError(
                     f"the members store bucket {request.bucket!r} in the cluster; correct this "
                     "client's kv.backend and kv.backends settings",
@@ -191,7 +203,7 @@ class BucketEngines:
                 )
             if isinstance(request, EngineRead):
                 request = msgspec.structs.replace(request, keys=request.keys[: limits.KV_BATCH_MAX])
-            results = await engine.run(None, request, wait)
+            results = await engine_client.run(None, request, wait)
         except (UnavailableError, UncertainError) as error:
             if error.reason == "stopped":
                 raise
@@ -212,7 +224,7 @@ class BucketEngines:
 
 
 class RelayedEngine:
-    """Stands in for every `BucketEngine` on an untrusted client."""
+    """Stands in for every `EngineClient` on an untrusted client."""
 
     read_max = limits.KV_BATCH_MAX
     page_max = limits.KV_ENGINE_RELAYED_PAGE
@@ -262,7 +274,7 @@ class EngineBucket(Bucket[T]):
         self,
         options: BucketOptions,
         engines: BucketEngines,
-        engine: BucketEngine | RelayedEngine,
+        engine_client: EngineClient | RelayedEngine,
         *,
         durable: bool,
         evict: bool,
@@ -270,7 +282,7 @@ class EngineBucket(Bucket[T]):
         super().__init__(options)
         self._kernel = engines.kernel
         self._driver = engines.driver
-        self._engine = engine
+        self._engine_client = engine_client
         self._is_durable = durable
         self._is_evictable = evict
 
@@ -294,7 +306,7 @@ class EngineBucket(Bucket[T]):
         self, path: DataPath | None, operation: str, request: EngineRequest, wait: float
     ) -> list[Any]:
         with self._span(operation):
-            results = await self._engine.run(path, request, wait)
+            results = await self._engine_client.run(path, request, wait)
             return results if operation in ("put_many", "delete_many") else _checked(results)
 
     def _write_request(
@@ -319,7 +331,7 @@ class EngineBucket(Bucket[T]):
     ) -> Sequence[bytes | None]:
         self._check("kv.read")
         entries: list[bytes | None] = []
-        while batch := keys[len(entries) : len(entries) + self._engine.read_max]:
+        while batch := keys[len(entries) : len(entries) + self._engine_client.read_max]:
             request = EngineRead(self.name, self._is_durable, batch)
             entries += await self._run("get_many", request, wait)
         return entries
@@ -400,7 +412,7 @@ class EngineBucket(Bucket[T]):
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         self._check("kv.read")
-        limit = self._engine.page_max
+        limit = self._engine_client.page_max
         request = EngineScan(self.name, self._is_durable, prefix, after, limit)
         keys = await self._run("scan", request, wait)
         return ScanPage(keys, len(keys) < limit)
@@ -411,7 +423,7 @@ class EngineBucket(Bucket[T]):
             for polls in count():
                 await self._sleep(WATCH_BACKOFF.delay(polls))
                 self._check("kv.read")
-                (entry,) = _checked(await self._engine.run(None, request, self._timeout))
+                (entry,) = _checked(await self._engine_client.run(None, request, self._timeout))
                 if _live_version(entry) != _live_version(known):
                     break
         return b""

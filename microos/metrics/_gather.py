@@ -1,6 +1,6 @@
 """Collects the metrics of the whole cluster, for a scrape, for the console or for a query.
 
-    ask every node ──┬─▶ store what has changed ─▶ add up each slot ─▶ `ClusterReport`
+    ask every node ──┬─▶ store what has changed ─▶ add up each instance ─▶ `ClusterReport`
     read the ledger ─┘                             (in a thread)
     run the cluster collectors ─────────────────────────────────────────▲
 
@@ -26,7 +26,7 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
-from microos.metrics._ledger import LedgerView, MetricLedger, SlotTotals, slots_by_reporter
+from microos.metrics._ledger import InstanceTotals, LedgerView, MetricLedger, instances_by_reporter
 from microos.metrics._reports import (
     ClusterReport,
     InstanceMetrics,
@@ -110,7 +110,7 @@ class MetricGathering:
             ]
             view = LedgerView(self._view.directory, dict(self._view.counts))
             callees = current_callees(kernel.members.all(), self._clock.now())
-            sum_slots = partial(
+            sum_instances = partial(
                 _combine_instances, request, view, reports, absent + frozen, callees
             )
             # Prometheus takes any step back from what it has already seen for a counter reset.
@@ -120,7 +120,7 @@ class MetricGathering:
             if is_behind:
                 self._scraped = None
             is_current = has_ledger and not is_behind
-            instances = await kernel.runtime.work(partial(sum_slots, has_ledger=is_current))
+            instances = await kernel.runtime.work(partial(sum_instances, has_ledger=is_current))
             if request.purpose == "prometheus" and has_ledger:
                 await self._run_step("series", self._deadline, self._start_at_zero, instances)
         self.is_recorded = self._states.pop("series", False) and self._states["ledger"]
@@ -184,7 +184,7 @@ def _zero_new_series(
     hashes, zeroed = set(), []
     for instance in instances:
         metrics = dict(instance.metrics)
-        # Without a slot, a process is only shown under its node name for the time being.
+        # Without an instance label, a process is only shown under its node name for the time being.
         for key, each in cumulative(metrics).items() if instance.instance != instance.node else ():
             new: dict[SeriesKey, float | Distribution] = {}
             for labels, value in each.series.items():
@@ -210,14 +210,14 @@ def _combine_instances(
     responded = {report.reporter: report for report in reports}
     silent = {member.node_id: member for member in absent}
     directory, counts = view.directory, view.counts
-    slots = slots_by_reporter(directory)
-    found = [_by_node_name(each, each.metrics) for each in reports if each.reporter not in slots]
+    labels = instances_by_reporter(directory)
+    found = [_by_node_name(each, each.metrics) for each in reports if each.reporter not in labels]
     # The counts that a metric collected before a deployment changed its type are left out.
     declared = {key: each.name for report in reports for key, each in report.metrics.items()}
     names = set(declared.values())
-    for slot, tenants in sorted(directory.items()):
-        record = counts.get(slot, SlotTotals())
-        running = [each.reporter for each in tenants if not each.has_exited]
+    for label, processes in sorted(directory.items()):
+        record = counts.get(label, InstanceTotals())
+        running = [each.reporter for each in processes if not each.has_exited]
         present = [responded[reporter] for reporter in running if reporter in responded]
         for report in present:
             record = record.with_report(report.reporter, cumulative(report.metrics))
@@ -235,25 +235,26 @@ def _combine_instances(
             if request.is_scrape
             else sum_metrics(parts)
         )
-        instance = InstanceMetrics(slot, tenants[-1].service, metrics)
+        instance = InstanceMetrics(label, processes[-1].service, metrics)
         if present:
             *returned, holder = present
             found += (_by_node_name(each, _non_cumulative(each)) for each in returned)
             instance = replace(
-                _by_node_name(holder, metrics | _non_cumulative(holder)), instance=slot
+                _by_node_name(holder, metrics | _non_cumulative(holder)), instance=label
             )
-        elif not tenants[-1].has_exited and (member := silent.pop(tenants[-1].node_id, None)):
+        elif not processes[-1].has_exited and (member := silent.pop(processes[-1].node_id, None)):
             instance = replace(instance, node=member.name)
         if instance.metrics or instance.node:
             found.append(instance)
-    # A dead node whose slot has a new tenant was replaced, and one with a final report is stopping.
-    former = {each.node_id: each for tenants in directory.values() for each in tenants}
+    # A dead node whose instance has a new process was replaced, and one with a final report is
+    # stopping.
+    former = {each.node_id: each for processes in directory.values() for each in processes}
     for member in silent.values():
-        tenant = former.get(member.node_id)
+        process = former.get(member.node_id)
         is_dead = member.state is MemberState.DEAD
-        if not (tenant.has_exited or is_dead if tenant else is_dead and member.is_client):
+        if not (process.has_exited or is_dead if process else is_dead and member.is_client):
             found.append(
-                InstanceMetrics(member.name, tenant.service if tenant else "", {}, member.name)
+                InstanceMetrics(member.name, process.service if process else "", {}, member.name)
             )
     return found
 

@@ -193,7 +193,7 @@ class Metrics(Handle):
 
     async def _store_final_counts(self) -> None:
         kernel = self._kernel
-        # An idle node that never reported holds no slot, and the last node has no ring left.
+        # An idle node that never reported holds no instance, and the last node has no ring left.
         if not (kernel.members.staying() and (self._reporter.has_reported or self._activity())):
             return
         deadline = self._clock.now() + FINAL_TIMEOUT

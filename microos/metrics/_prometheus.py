@@ -79,7 +79,7 @@ def render_cluster(report: ClusterReport) -> str:
         (SeriesSet(f"microos_instance_{name}", "gauge", help, {**series}, False), ())
         for name, help, series in (
             ("up", "1 if the process responded to this scrape, else 0.", up),
-            ("info", "The node that currently holds each instance slot.", info),
+            ("info", "The node that currently holds each instance.", info),
         )
     ]
     # With an `instance` label, every target of a job writes these to the same series.

@@ -117,7 +117,7 @@ class MetricReporter:
 
     @property
     def has_reported(self) -> bool:
-        """Whether this node has made a report, and may therefore hold an instance slot."""
+        """Whether this node has made a report, and may therefore hold an instance label."""
         return self._sequence > 0
 
     @contextmanager

@@ -87,7 +87,7 @@ class MetricReport(msgspec.Struct, frozen=True, array_like=True):
     node: str
     services: tuple[str, ...]
     group: str
-    """The name that the node's instance slot starts with."""
+    """The name that the node's instance label starts with."""
     metrics: MetricSets
     is_final: bool = False
     has_unrecorded_scrape: bool = False
@@ -100,13 +100,13 @@ class MetricReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InstanceMetrics(msgspec.Struct, frozen=True, array_like=True):
-    """The metrics of an instance slot, including the counts of its former processes."""
+    """The metrics of an instance, including the counts of its former processes."""
 
     instance: str
     service: str
     metrics: MetricSets
     node: str = ""
-    """The node that holds the slot, or an empty string if the slot is vacant."""
+    """The node that holds the instance, or an empty string if none does."""
     services: tuple[str, ...] = ()
     is_up: bool = False
     """Whether that node responded."""

@@ -24,7 +24,7 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.discovery._discovery import Discovery, nodes_serving
 from microos.discovery._record import services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
-from microos.monitor._engine import HealthEngine
+from microos.monitor._evaluator import HealthEvaluator
 from microos.monitor._findings import Finding
 from microos.monitor._inventory import Inventory, Outage
 from microos.monitor._reports import ClusterChecks, HealthReports, ServiceHealth
@@ -108,17 +108,17 @@ class Monitor(Handle):
         discovery: Discovery,
         inventory: Inventory,
         reports: HealthReports,
-        engine: HealthEngine,
+        evaluator: HealthEvaluator,
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
         self._inventory = inventory
         self._reports = reports
-        self._engine = engine
+        self._evaluator = evaluator
         kernel.telemetry.add_cluster_metrics("services", self._instance_counts)
         if not kernel.settings.client:
             kernel.gateway.serve(FINDINGS, self._relay_findings)
-            kernel.telemetry.add_cluster_metrics("health", lambda _: engine.metrics())
+            kernel.telemetry.add_cluster_metrics("health", lambda _: evaluator.metrics())
 
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:
@@ -212,7 +212,7 @@ class Monitor(Handle):
         """
         self._reports.reachability_query.authorize()
         if not self._kernel.local.is_untrusted:
-            return await self._engine.findings(timeout, probe=probe)
+            return await self._evaluator.findings(timeout, probe=probe)
         # An untrusted client holds only part of the cluster's state.
         response = await ask_member(
             self._kernel, FINDINGS, encode(probe), 4 * timeout + RELAY_MARGIN

@@ -1,7 +1,7 @@
-"""Measures which nodes this one can reach, for the health engine (`_network_rules.py`).
+"""Measures which nodes this one can reach, for the health evaluator (`_network_rules.py`).
 
-    engine ─▶ every node ─┬─▶ TCP probes (`_net/path_probe.py`) ─▶ ReachabilityReport
-                          └─▶ small and large UDP echoes ────────┘
+    evaluator ─▶ every node ─┬─▶ TCP probes (`_net/path_probe.py`) ─▶ ReachabilityReport
+                             └─▶ small and large UDP echoes ────────┘
 
 A node chooses its own targets, so a request can't direct probes at an address. Concurrent requests
 share one round of probes, and rounds are spaced apart.

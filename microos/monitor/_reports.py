@@ -1,7 +1,7 @@
 """The health reports that nodes ask of each other: checks, usage, symptoms and reachability.
 
 This module holds both ends of each query. `Monitor` presents the results to applications, and the
-health engine applies its rules to them.
+health evaluator applies its rules to them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The problems that a node observes locally, and reports to the health engine on request.
+"""The problems that a node observes locally, and reports to the health evaluator on request.
 
 Ages are sent instead of times, so that a report doesn't depend on the node's wall clock.
 """

@@ -1,9 +1,10 @@
 """Per-service retry budgets, which prevent retry storms.
 
 Retries help when a few calls fail, but they multiply the load when most calls fail. We therefore
-limit retries to a fraction of the calls made in the last ten seconds, counted in one-second slots:
+limit retries to a fraction of the calls made in the last ten seconds, counted in one-second
+intervals:
 
-    slot    0    1    2    3    4    5    6    7    8    9
+    second  0    1    2    3    4    5    6    7    8    9
     calls  120  118  121  119  122  120  117  120  121  122      1200 calls
     used     1    0    0    2    0    1    0    0    3    0      7 of 10 + 0.1 × 1200
 
@@ -15,9 +16,9 @@ Engineering" (2016), ch. 21 (10%).
 
 from __future__ import annotations
 
-SLOTS = 10
-SLOT_WIDTH = 1.0
-"""The width of each slot, in seconds."""
+INTERVALS = 10
+INTERVAL_WIDTH = 1.0
+"""The width of each interval, in seconds."""
 
 RESERVE = 10
 """The number of retries allowed per ten seconds regardless of call volume."""
@@ -27,17 +28,17 @@ class RetryBudget:
     """One caller's retry budget for one service."""
 
     def __init__(self) -> None:
-        self._calls = [0] * SLOTS
-        self._used = [0] * SLOTS
-        self._slot = 0
+        self._calls = [0] * INTERVALS
+        self._used = [0] * INTERVALS
+        self._interval = 0
         self._ends = 0.0
-        """The time at which the current one-second slot ends."""
+        """The time at which the current one-second interval ends."""
 
     def record_call(self, now: float) -> None:
         """Count one logical call, excluding its retries, toward the budget."""
         if now >= self._ends:
             self._advance(now)
-        self._calls[self._slot % SLOTS] += 1
+        self._calls[self._interval % INTERVALS] += 1
 
     def take(self, now: float, share: float) -> bool:
         """Withdraw one retry from the budget. Return False if the budget is exhausted.
@@ -48,7 +49,7 @@ class RetryBudget:
         self._advance(now)
         if self.used + 1 > RESERVE + share * sum(self._calls):
             return False
-        self._used[self._slot % SLOTS] += 1
+        self._used[self._interval % INTERVALS] += 1
         return True
 
     @property
@@ -57,15 +58,15 @@ class RetryBudget:
         return sum(self._used)
 
     def _advance(self, now: float) -> None:
-        """Advance the window to `now`, resetting the counters of expired slots."""
-        slot = int(now / SLOT_WIDTH)
-        if slot > self._slot:
-            for passed in range(max(self._slot + 1, slot - SLOTS + 1), slot + 1):
-                self._calls[passed % SLOTS] = self._used[passed % SLOTS] = 0
-            self._slot = slot
-            self._ends = (slot + 1) * SLOT_WIDTH
+        """Advance the window to `now`, resetting the counters of expired intervals."""
+        interval = int(now / INTERVAL_WIDTH)
+        if interval > self._interval:
+            for passed in range(max(self._interval + 1, interval - INTERVALS + 1), interval + 1):
+                self._calls[passed % INTERVALS] = self._used[passed % INTERVALS] = 0
+            self._interval = interval
+            self._ends = (interval + 1) * INTERVAL_WIDTH
 
     def check(self) -> None:
         """Assert all invariants."""
-        assert len(self._calls) == len(self._used) == SLOTS
+        assert len(self._calls) == len(self._used) == INTERVALS
         assert all(count >= 0 for count in (*self._calls, *self._used))

@@ -18,10 +18,10 @@ The error that a failed call raises depends on whether `take` has already handed
 frame to the driver. If it hasn't, the handler can't have run, so the call raises
 `UnavailableError`. Otherwise, the handler may have run, and the call raises `UncertainError`.
 
-Flow control uses backpressure rather than dropping or rejecting calls. A call waits for a slot in
+Flow control uses backpressure rather than dropping or rejecting calls. A call waits for a permit in
 its lane (`lanes.py`), and at most one window of frames is handed to the link at a time. The
 remaining frames stay queued here until the driver calls `resume` to report that the link has
-drained. A call holds its slot until the response arrives, which bounds the number of responses
+drained. A call holds its permit until the response arrives, which bounds the number of responses
 queued at the callee.
 
 This is a hot path, so each call uses just a few dictionary entries, and doesn't create a timer or
@@ -130,7 +130,7 @@ class RpcConnection:
         """The deadline of each outgoing call, keyed by ID."""
         self._pending_lanes: dict[int, CallLane] = {}
         self._queued_calls: dict[int, OutgoingMessage] = {}
-        """Outgoing calls that are waiting for a free slot in their lane, or for the link to
+        """Outgoing calls that are waiting for a free permit in their lane, or for the link to
         drain.
         """
         self._untaken: dict[int, None] = {}
@@ -230,7 +230,7 @@ class RpcConnection:
         id = next(self._ids)
         self._pending[id] = deadline
         lane = self._pending_lanes[id] = self._lanes.select(endpoint, flags)
-        if lane.used < lane.slots and len(body) <= CHUNK and not self.is_blocked:
+        if lane.used < lane.permits and len(body) <= CHUNK and not self.is_blocked:
             lane.used += 1
             token = token and self._abbreviate(token, id)
             self._untaken[id] = None
@@ -257,7 +257,7 @@ class RpcConnection:
         queued = self._queued_calls.get(id)
         if self._remove_pending(id) and (queued is None or queued.offset):
             # Cancellations bypass the send queue, because they must reach the callee before the
-            # next call that reuses this call's concurrency slot.
+            # next call that reuses this call's permit.
             self._emit(CancelFrame(id, reason))
 
     def is_queued(self, id: int) -> bool:
@@ -353,8 +353,8 @@ class RpcConnection:
         return size
 
     def _admit(self, lane: CallLane) -> None:
-        """Assign a free slot in the lane, if there is one, to the longest-waiting call."""
-        if lane.waiting and lane.used < lane.slots:
+        """Give one of the lane's permits, if any is free, to the longest-waiting call."""
+        if lane.waiting and lane.used < lane.permits:
             lane.used += 1
             self._send_queue.add(lane.waiting.popitem(last=False)[1])
             self.is_blocked = True
@@ -584,10 +584,10 @@ class RpcConnection:
         if id in self._running or id in self._queued_responses:
             raise RemoteProtocolError(f"duplicate call ID {id}: the call is already in progress")
         lane = self._lanes.select(frame.endpoint, frame.flags)
-        if lane.responses >= 2 * lane.slots:
+        if lane.responses >= 2 * lane.permits:
             raise RemoteProtocolError(
-                f"the caller exceeded the limit of {lane.slots} in-flight calls ({lane.responses} "
-                "unread responses)"
+                f"the caller exceeded the limit of {lane.permits} in-flight calls "
+                f"({lane.responses} unread responses)"
             )
         token = frame.token
         if token and not frame.size:
@@ -598,7 +598,7 @@ class RpcConnection:
             else:
                 self._reject(id, lane, _unknown_token(frame.endpoint))
                 return
-        if frame.budget_ms == 0 or lane.running >= lane.slots:
+        if frame.budget_ms == 0 or lane.running >= lane.permits:
             self._reject(id, lane, self._rejection_error(frame, lane))
             return
         if frame.size:
@@ -732,7 +732,7 @@ class RpcConnection:
     # Helpers.
 
     def _remove_pending(self, id: int) -> bool:
-        """Remove an outgoing call and release its slot. Return whether it was pending."""
+        """Remove an outgoing call and release its permit. Return whether it was pending."""
         if self._pending.pop(id, None) is None:
             return False
         lane = self._pending_lanes.pop(id)
@@ -794,8 +794,8 @@ class RpcConnection:
         assert sum(lane.running for lane in lanes) == len(self._running)
         assert sum(lane.responses for lane in lanes) == len(self._queued_responses)
         for lane in lanes:
-            assert max(lane.used, lane.running) <= lane.slots
-            assert lane.used == lane.slots or not lane.waiting
+            assert max(lane.used, lane.running) <= lane.permits
+            assert lane.used == lane.permits or not lane.waiting
         queued = sum(map(len, queues.values())) + sum(len(lane.waiting) for lane in lanes)
         assert queued == len(self._queued_calls) + len(self._queued_responses)
         assert self.is_blocked or not queues
@@ -818,8 +818,8 @@ def _overloaded(call: OutgoingMessage) -> OverloadedError:
     assert isinstance(call.header, CallFrame)
     return OverloadedError(
         f"{call.header.endpoint} was not started: the call timed out while queued behind earlier "
-        f"calls to the same node (at most {call.lane.slots} can be in flight); reduce concurrency "
-        "or increase the timeout",
+        f"calls to the same node (at most {call.lane.permits} can be in flight); reduce "
+        "concurrency or increase the timeout",
         reason="pending",
     )
 

@@ -1,12 +1,12 @@
 """Flow control for one connection: separate call budgets, and a fair share of the link for each.
 
-    call ─▶ lane.waiting ─▶ (a slot is free) ─▶ SendQueue ─▶ (the link has drained) ─▶ frames
-                                   response ───────┘
+    call ─▶ lane.waiting ─▶ (a permit is free) ─▶ SendQueue ─▶ (the link has drained) ─▶ frames
+                                     response ───────┘
 
-Every call belongs to a *lane*, which limits how many calls are in flight. Lanes share no slots, so
-traffic in one lane can't starve another lane:
+Every call belongs to a *lane*, which limits how many calls are in flight. Lanes share no permits,
+so traffic in one lane can't starve another lane:
 
-| calls | lane | slots |
+| calls | lane | permits |
 |---|---|---|
 | to an internal endpoint (`microos.*`) | one per endpoint | `limits.RPC_CALLS_MAX` |
 | to an application endpoint | one per nesting depth | `limits.RPC_CALLS_MAX` |
@@ -14,8 +14,8 @@ traffic in one lane can't starve another lane:
 | requests for stream items | one per endpoint | one for every possible stream |
 
 A call made by a handler is one level deeper than the call being handled. If the two levels shared a
-lane, the outer calls could take every slot and then deadlock, waiting for nested calls that can't
-acquire a slot.
+lane, the outer calls could take every permit and then deadlock, waiting for nested calls that can't
+acquire a permit.
 
 Source: Dally, "Virtual-Channel Flow Control" (1992), for lanes; Gopal, "Prevention of
 Store-and-Forward Deadlock in Computer Networks" (1985), for one buffer class per hop.
@@ -58,22 +58,22 @@ class CallLane:
     __slots__ = (
         "backlog",
         "endpoint",
+        "permits",
         "received_at",
         "responses",
         "running",
-        "slots",
         "used",
         "waiting",
     )
 
-    def __init__(self, endpoint: str, slots: int) -> None:
+    def __init__(self, endpoint: str, permits: int) -> None:
         self.endpoint = endpoint
         """The internal endpoint that this lane serves, or an empty string for application calls."""
-        self.slots = slots
+        self.permits = permits
         self.used = 0
-        """The number of outgoing calls that currently occupy a slot in this lane."""
+        """The number of outgoing calls that currently hold one of this lane's permits."""
         self.waiting: OrderedDict[int, OutgoingMessage] = OrderedDict()
-        """Outgoing calls waiting for a slot, oldest first. Empty unless every slot is in use."""
+        """Outgoing calls waiting for a permit, oldest first. Empty while any permit is free."""
         self.running = 0
         """The number of incoming calls that haven't been responded to yet."""
         self.responses = 0
@@ -89,19 +89,19 @@ class CallLanes(dict[tuple[str, int, int], CallLane]):
 
     def select(self, endpoint: str, flags: int) -> CallLane:
         """Return the lane for a call. Both ends derive the same lane from the `CallFrame`."""
-        slots = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
+        permits = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
         if not endpoint.startswith(INTERNAL_PREFIX):
             depth = flags >> DEPTH_SHIFT
-            return self["", depth if depth < limits.RPC_DEPTHS else limits.RPC_DEPTHS - 1, slots]
+            return self["", depth if depth < limits.RPC_DEPTHS else limits.RPC_DEPTHS - 1, permits]
         if endpoint.startswith(ITEMS_PREFIX):
-            slots = 2 * limits.STREAMS_MAX * limits.RPC_DEPTHS
-        return self[endpoint, 0, slots]
+            permits = 2 * limits.STREAMS_MAX * limits.RPC_DEPTHS
+        return self[endpoint, 0, permits]
 
     def __missing__(self, key: tuple[str, int, int]) -> CallLane:
-        endpoint, _, slots = key
+        endpoint, _, permits = key
         if endpoint and len(self) >= LANES_MAX:
             return self["", 0, limits.RPC_CALLS_MAX]
-        lane = self[key] = CallLane(endpoint, slots)
+        lane = self[key] = CallLane(endpoint, permits)
         return lane
 
 

@@ -168,7 +168,7 @@ class LocalAttempt:
         return self._conclude(error)
 
     async def _wait_exited(self, activity: Activity) -> None:
-        """Wait for cancelled code to exit, so that its slot isn't given away too early."""
+        """Wait for cancelled code to exit, so that its capacity isn't given away too early."""
         if not self.is_blocking:
             with self._clock.timeout_at(self._clock.now() + CANCELLATION_GRACE):
                 await activity.wait_ended()

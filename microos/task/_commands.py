@@ -86,7 +86,7 @@ class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RegisterWorker(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Offer slots for as long as the command's session lasts, or resume after a pause."""
+    """Offer capacity for as long as the command's session lasts, or resume after a pause."""
 
     generation: Number
     """Increases with each registration, so that a delayed command can't undo a later one."""
@@ -144,7 +144,7 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FinishAttempt(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Record an outcome and free the slot. Any session will do, so it works without the lease."""
+    """Record an outcome and free capacity. Any session will do, so it works without the lease."""
 
     id: TaskId
     name: TaskName

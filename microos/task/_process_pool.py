@@ -433,7 +433,7 @@ class _ProcessAttempt:
         was_killed = child.finished is None and not child.has_exited.is_set()
         if was_killed:
             child.kill()
-            # Its result may be on the way, and its slot isn't free before it has exited.
+            # Its result may be on the way, and its capacity isn't free before it has exited.
             await child.has_exited.wait()
         return await self._conclude(child, was_killed=was_killed)
 

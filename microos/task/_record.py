@@ -94,7 +94,7 @@ class TaskStatus:
     """The name of the task's function, as `service.function`."""
     state: TaskState
     """A task is `blocked` until its dependencies have succeeded, `scheduled` until it is due,
-    `queued` until a worker has a free slot, and `retrying` during the backoff after a failure. It
+    `queued` until a worker has free capacity, and `retrying` during the backoff after a failure. It
     ends up `succeeded`, `failed` or `cancelled`.
     """
     attempts: int = 0

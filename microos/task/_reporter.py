@@ -1,9 +1,9 @@
 """Commits the outcomes of a worker's attempts, as many at a time as possible.
 
-    attempts end ─▶ wait for company ─▶ one command ─▶ their slots are free
+    attempts end ─▶ wait for company ─▶ one command ─▶ their capacity is free
 
-A slot gets its next task only when the outcome of the last one has been committed, and a commit
-costs more than a short task does. Left alone, a few slots with short tasks fall out of step: each
+An attempt makes room for the next one only when its outcome has been committed, and a commit
+costs more than a short task does. Left alone, a few concurrent short tasks fall out of step: each
 one finishes during another's commit, and then needs a commit of its own. After a commit, the
 reporter therefore waits until as many attempts have ended as that commit carried or held up.
 
@@ -44,9 +44,9 @@ class OutcomeReport(NamedTuple):
 
 
 class OutcomeReporter:
-    """Commits outcomes however long that takes, because their slots are taken until then.
+    """Commits outcomes however long that takes, because their attempts use capacity until then.
 
-    The queue needs no limit of its own, because each of its reports occupies a slot.
+    The queue needs no limit of its own, because the worker's capacity bounds it.
 
     Args:
         commit: Commits operations as one command, and raises only if that is rejected.

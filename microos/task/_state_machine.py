@@ -4,9 +4,10 @@
                                          ▲          │  ├──▶ failed
                                          └ retrying ◀  └──▶ cancelled
 
-The state machine knows every task (`_table.py`) and every worker's free slots (`_worker_table.py`).
-It assigns a task while it applies the command that made the task runnable or freed a slot, so a
-lone task costs two commits. Workers learn of their assignments from a member (`_assignments.py`).
+The state machine knows every task (`_table.py`) and every worker's free capacity
+(`_worker_table.py`). It assigns a task while it applies the command that made the task runnable or
+freed capacity, so a lone task costs two commits. Workers learn of their assignments from a member
+(`_assignments.py`).
 
 Invariants:
 
@@ -487,7 +488,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._succeed(key, task, report.outcome)
 
     def _end_attempt(self, fence: int, outcome: AttemptOutcome) -> None:
-        """Free an attempt's slot, and decide what becomes of its task."""
+        """Free an attempt's capacity, and decide what becomes of its task."""
         attempt = self.workers.attempt(fence)
         assert attempt is not None
         self.workers.release(fence)

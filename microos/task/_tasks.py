@@ -2,7 +2,7 @@
 
     handle = await node.tasks.enqueue(send_mail, order, delay=3600)
 
-A task is stored in the Raft log, whose state machine assigns it to a worker with a free slot
+A task is stored in the Raft log, whose state machine assigns it to a worker with free capacity
 (`_state_machine.py`). That worker runs it and reports its outcome (`_worker.py`).
 """
 
@@ -724,9 +724,9 @@ class TaskHandle(Handle, Generic[R]):
             if found.record is not None and found.record.state in FINISHED:
                 return outcome_of(found.record)
         raise RuntimeError(
-            f"a `def` task can't wait for task {self.id!r}, because that task may need the slot "
-            "that this one occupies; enqueue the rest of the work as a task of its own, with "
-            "after=[handle]"
+            f"a `def` task can't wait for task {self.id!r}, because that task may need the "
+            "capacity that this one occupies; enqueue the rest of the work as a task of its own, "
+            "with after=[handle]"
         )
 
     async def _wait(self, timeout: float) -> TaskOutcome:

@@ -1,6 +1,6 @@
-"""This node's task worker, which offers its slots and runs what it is assigned.
+"""This node's task worker, which offers its capacity and runs what it is assigned.
 
-    register ─▶ poll ─▶ start the attempts ─▶ report the outcomes, which frees their slots
+    register ─▶ poll ─▶ start the attempts ─▶ report the outcomes, which frees their capacity
                   └──── pause: the node is stopping, or its event loop is blocked
 
 The registration is tied to a session, like a lock. If that session is lost, the tasks may already
@@ -119,7 +119,7 @@ class TaskWorker:
         self._reported = trio.lowlevel.ParkingLot()
         self._reporter = OutcomeReporter(kernel, self._commit, self._report_problem)
         self.has_registered = trio.Event()
-        """Set once the worker has offered its slots, or has been rejected and logged the error."""
+        """Set once the worker has offered its capacity, or has logged its rejection."""
 
     async def run(self) -> None:
         """Stay registered until the node stops, and then wait for the last outcomes."""
@@ -237,7 +237,7 @@ class TaskWorker:
             registration.cancelled_fences.add(assignment.fence)
             if assignment.fence in registration.attempts:
                 registration.attempts[assignment.fence].stop("the task was cancelled")
-            else:  # It was cancelled before it arrived here, but its slot must still be freed.
+            else:  # It was cancelled before it arrived here, but its capacity must still be freed.
                 self._track(registration, assignment, _SkippedAttempt("unstarted"), jobs)
         return news
 

@@ -1,6 +1,6 @@
-"""The workers as the state machine sees them: their slots, and the limits of their functions.
+"""The workers as the state machine sees them: their capacity, and the limits of their functions.
 
-An attempt occupies its slot from its assignment until its worker reports it or loses its session.
+An attempt uses capacity from its assignment until its worker reports it or loses its session.
 That includes an attempt whose task has been cancelled, because its code may still be running.
 """
 
@@ -79,12 +79,12 @@ class WorkerTable:
                 self.offers.setdefault(function.name, {})[session] = function
             if any(function.uses_process for function in registration.functions):
                 hosts.setdefault(registration.host, []).append(session)
-        self._process_slots: dict[int, int] = {}
+        self._process_capacity: dict[int, int] = {}
         for sessions in hosts.values():
             for session in sessions:
                 registration = workers[session].registration
                 share = ceil(registration.cpus / len(sessions))
-                self._process_slots[session] = registration.processes or share
+                self._process_capacity[session] = registration.processes or share
 
     # Workers.
 
@@ -108,7 +108,7 @@ class WorkerTable:
         self._survey()
 
     def remove(self, session: int, now: float) -> None:
-        """Remove a worker whose slots have all been released."""
+        """Remove a worker whose attempts have all been released."""
         del self.state.workers[session]
         registrations = (worker.registration for worker in self.state.workers.values())
         declared = {each.name for registration in registrations for each in registration.functions}
@@ -130,7 +130,7 @@ class WorkerTable:
         for session, worker in self.state.workers.items():
             worker.is_suspected = session in suspected
 
-    # Slots.
+    # Capacity.
 
     def allowed_at(self, name: str) -> float:
         """Return when a function's cluster-wide limits next allow a start, on the uptime.
@@ -152,7 +152,7 @@ class WorkerTable:
         return next(reversed(self.offers[name].values()))
 
     def choose(self, name: str, *, is_isolated: bool) -> int | None:
-        """Return the least busy worker that has a free slot for a function.
+        """Return the least busy worker that has free capacity for a function.
 
         Args:
             is_isolated: Whether the task was running on several workers that died. A worker gets
@@ -162,15 +162,15 @@ class WorkerTable:
         candidates = [
             (len(workers[session].attempts), workers[session].last_fence, session)
             for session, function in self.offers[name].items()
-            if self._has_free_slot(session, function)
+            if self._has_capacity(session, function)
             if not (is_isolated and self._isolated_on[session])
         ]
         return min(candidates)[2] if candidates else None
 
-    def _has_free_slot(self, session: int, function: FunctionSpec) -> bool:
+    def _has_capacity(self, session: int, function: FunctionSpec) -> bool:
         if self.state.workers[session].is_suspected:
             return False
-        if function.uses_process and self._processes_on[session] >= self._process_slots[session]:
+        if function.uses_process and self._processes_on[session] >= self._process_capacity[session]:
             return False
         return self._running_on[session, function.name] < function.concurrency
 

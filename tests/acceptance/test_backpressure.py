@@ -19,9 +19,9 @@ from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-SLOTS = 16
+PERMITS = 16
 CLIENT = 3
-KEYS = [f"user-{number}" for number in range(10 * SLOTS)]
+KEYS = [f"user-{number}" for number in range(10 * PERMITS)]
 
 shop = microos.Service("shop")
 started: list[int] = []
@@ -63,9 +63,9 @@ async def nest(depth: int) -> int:
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     started.clear()
     for name in ("RPC_CALLS_MAX", "STREAMS_MAX", "KV_WATCH_BATCH", "UPDATES_MAX"):
-        monkeypatch.setattr(limits, name, SLOTS)
-    monkeypatch.setattr(limits, "KV_OPERATIONS_MAX", 4 * SLOTS)
-    monkeypatch.setattr(limits, "LOG_REQUESTS_MAX", SLOTS // 2)
+        monkeypatch.setattr(limits, name, PERMITS)
+    monkeypatch.setattr(limits, "KV_OPERATIONS_MAX", 4 * PERMITS)
+    monkeypatch.setattr(limits, "LOG_REQUESTS_MAX", PERMITS // 2)
     monkeypatch.setattr(limits, "RPC_BACKLOG", 256 * limits.KIB)
     monkeypatch.setattr(limits, "LINK_BULK_BYTES", limits.MIB)
 
@@ -153,10 +153,10 @@ def test_a_node_that_stops_first_sends_the_responses_that_are_queued() -> None:
     run(scenario)
 
 
-def test_nested_calls_do_not_wait_for_the_slots_of_their_callers() -> None:
+def test_nested_calls_do_not_wait_for_the_permits_of_their_callers() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         for node in (client, cluster[0]):
-            assert await gather([partial(node.call, nest, 3)] * 4 * SLOTS) == [3] * 4 * SLOTS
+            assert await gather([partial(node.call, nest, 3)] * 4 * PERMITS) == [3] * 4 * PERMITS
 
     run(scenario)
 
@@ -171,7 +171,7 @@ def test_slow_calls_and_idle_streams_cost_a_client_neither_its_locks_nor_its_con
                 pass
 
         async with trio.open_nursery() as nursery, client.sync.lock("held", ttl=2.0):
-            for name in ["n0", "n1", "n2"] * 2 * SLOTS:
+            for name in ["n0", "n1", "n2"] * 2 * PERMITS:
                 nursery.start_soon(occupy, name)
                 nursery.start_soon(listen, name)
             await cluster.sleep(3.0)
@@ -183,7 +183,7 @@ def test_slow_calls_and_idle_streams_cost_a_client_neither_its_locks_nor_its_con
             with pytest.raises(microos.OverloadedError, match="timed out while queued"):
                 await client.call(sleep, 0.0, timeout=1.0)
             assert cluster.now - began == pytest.approx(1.0, abs=0.02)
-            assert len(started) == 3 * SLOTS
+            assert len(started) == 3 * PERMITS
             nursery.cancel_scope.cancel()
         await client.call(sleep, 0.0, timeout=1.0)
 
@@ -217,7 +217,7 @@ def test_store_operations_and_log_commands_above_their_limits_wait() -> None:
 def test_callers_that_time_out_in_a_queue_are_counted_as_its_drops() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(gather, [partial(client.call, sleep, 2.0, timeout=5.0)] * SLOTS)
+            nursery.start_soon(gather, [partial(client.call, sleep, 2.0, timeout=5.0)] * PERMITS)
             await cluster.sleep(0.1)
             results = await gather([partial(client.call, sleep, 0.0, timeout=1.0)] * 5)
         assert [type(result) for result in results] == [microos.OverloadedError] * 5
@@ -225,15 +225,15 @@ def test_callers_that_time_out_in_a_queue_are_counted_as_its_drops() -> None:
         assert queue.drops == 5
 
         cluster.partition([0], [1, 2, CLIENT])
-        slots, member = limits.LOG_REQUESTS_MAX, cluster[0]
+        permits, member = limits.LOG_REQUESTS_MAX, cluster[0]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                gather, [partial(member.config.read_latest, "a", timeout=5.0)] * slots
+                gather, [partial(member.config.read_latest, "a", timeout=5.0)] * permits
             )
             await cluster.sleep(0.1)
             await gather([partial(member.config.read_latest, "a", timeout=0.5)] * 3)
             [queue] = [q for q in member.statistics().queues if q.name == "consensus.reads"]
-            assert (queue.size, queue.bound, queue.drops) == (slots, slots, 3)
+            assert (queue.size, queue.bound, queue.drops) == (permits, permits, 3)
 
     run(scenario)
 

@@ -1,4 +1,4 @@
-"""The health engine finds each incident in time, dates it, and clears it when it ends."""
+"""The health evaluator finds each incident in time, dates it, and clears it when it ends."""
 
 from __future__ import annotations
 
@@ -286,7 +286,7 @@ def test_polls_share_their_work_and_survive_a_hung_node_and_a_lost_quorum() -> N
         for _ in range(10):
             await cluster.sleep(1.5)
             started = cluster.now
-            [family] = await cluster[0].monitor._engine.metrics()
+            [family] = await cluster[0].monitor._evaluator.metrics()
             assert cluster.now - started < 1.1
             assert family.samples
         assert ("no_leader", "", "critical") in [sample.labels for sample in family.samples]

@@ -16,7 +16,7 @@ from microos._telemetry.span_recorder import to_field_value
 from microos.config._sources import UrlReader
 from microos.db._backend import open_backend
 from microos.errors import SettingsError
-from microos.kv._engine import open_bucket_backend
+from microos.kv._engine_client import open_bucket_backend
 from microos.log._formats import ConsoleFormatter, EcsFormatter
 from microos.log._recent import line_of
 from microos.metrics import OtlpExporter

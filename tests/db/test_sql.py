@@ -67,7 +67,9 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
         creations.append(table)
         return create(table)
 
-    sqlalchemy.event.listen(backend.engine, "connect", lambda new, _: connections.append(new))
+    sqlalchemy.event.listen(
+        backend.sqlalchemy_engine, "connect", lambda new, _: connections.append(new)
+    )
     monkeypatch.setattr(backend, "_create_table", creation)
     database = Database("shop", backend, time.time)
 
@@ -105,7 +107,7 @@ def test_searches_use_the_indexes(backend: SQLBackend) -> None:
 
     executed: list[tuple[Any, ...]] = []
     sqlalchemy.event.listen(
-        backend.engine, "before_cursor_execute", lambda *call: executed.append(call)
+        backend.sqlalchemy_engine, "before_cursor_execute", lambda *call: executed.append(call)
     )
 
     def plan(search: SearchRequest) -> str:
@@ -368,10 +370,10 @@ def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
 def test_sqlalchemy_urls_are_accepted_with_any_driver(url: str, expected: str) -> None:
     backend = cast(SQLBackend, open_backend(url, 1))
 
-    assert str(backend.engine.url.set(query={})) == expected
+    assert str(backend.sqlalchemy_engine.url.set(query={})) == expected
 
 
 def test_an_asyncpg_url_keeps_its_tls_mode() -> None:
     backend = cast(SQLBackend, open_backend("postgresql+asyncpg://db/shop?ssl=verify-full", 1))
 
-    assert backend.engine.url.query["sslmode"] == "verify-full"
+    assert backend.sqlalchemy_engine.url.query["sslmode"] == "verify-full"

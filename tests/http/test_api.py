@@ -396,7 +396,7 @@ def test_new_log_lines_are_sent_to_a_limited_number_of_readers(
         assert json.loads(data.removeprefix(b"data: "))["level"] == "info"
 
         tails[1].close()
-        readers.enter_context(eventually(lambda: _tail(url), "the slot is free"))
+        readers.enter_context(eventually(lambda: _tail(url), "another reader is admitted"))
         assert process.terminate() == 0  # The other clients are still reading.
 
 

@@ -199,7 +199,7 @@ def test_prometheus_counts_everything_once_through_several_targets(tmp_path: Pat
             server = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
             stack.callback(server.kill)
             eventually(lambda: value_of("sum(up)") == 3, "all targets were scraped", timeout=60.0)
-            # A slow first scrape shows a process under its node's name, until it has a slot.
+            # A slow first scrape shows a process under its node's name, until it has an instance.
             eventually(lambda: value_of("count(microos_instance_up)") == 3, "each is shown once")
 
             for number in range(4):

@@ -31,7 +31,7 @@ from microos.errors import (
 )
 from microos.kv._backend import BackendWrite
 from microos.kv._cache import RELEASE_RETRY_DELAY
-from microos.kv._engine import EngineRead, EngineScan, EngineWrite, open_bucket_backend
+from microos.kv._engine_client import EngineRead, EngineScan, EngineWrite, open_bucket_backend
 from microos.kv._move import BucketMove
 from microos.ring.entry import NO_VERSION, VERSION_SIZE
 from tests.behavior.app import PATIENCE, SETTINGS
@@ -69,9 +69,9 @@ async def admin(node: microos.Node, name: str, **arguments: Any) -> Any:
     return items[-1] if items else result
 
 
-def engine_of(node: microos.Node, bucket: str = "any") -> Any:
+def engine_client_of(node: microos.Node, bucket: str = "any") -> Any:
     assert node.kv._buckets._engines is not None
-    return node.kv._buckets._engines.engine_of(bucket)
+    return node.kv._buckets._engines.engine_client_of(bucket)
 
 
 @pytest.fixture(params=CACHES)
@@ -81,7 +81,7 @@ def url(request: pytest.FixtureRequest) -> str:
 
 async def test_buckets_on_an_engine_conform(url: str) -> None:
     async with opened({"backend": url}) as node:
-        engine_of(node).page_max = 128
+        engine_client_of(node).page_max = 128
         await conform(partial(node.kv.bucket, durable=url.startswith("redis")))
 
         assert await node.kv.buckets() == ["a:b", "others", "things"]
@@ -148,9 +148,9 @@ def test_memcached_notices_a_write_between_its_two_round_trips(
 async def test_a_write_that_times_out_in_the_queue_is_never_sent(
     redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos.kv._engine.WORKERS", 1)
+    monkeypatch.setattr("microos.kv._engine_client.WORKERS", 1)
     async with opened({"backend": private(redis_url)}) as node:
-        bucket, backend = node.kv.bucket("hits", int), engine_of(node).backend
+        bucket, backend = node.kv.bucket("hits", int), engine_client_of(node).backend
         execute, is_busy, may_continue = backend.execute, threading.Event(), threading.Event()
 
         def execute_later(operations: Any) -> Any:
@@ -253,9 +253,11 @@ async def test_the_most_specific_pattern_chooses_the_engine(redis_url: str) -> N
     assert SETTINGS.replace(kv={"backends": table}).kv.backends == kv.backends
 
     async with opened({"backend": first, "backends": kv.backends}) as node:
-        assert engine_of(node, "shop.a") is engine_of(node, "other") is not None
-        assert engine_of(node, "shop.[a]b") not in (engine_of(node, "other"), None)
-        assert engine_of(node, "shop.[a]") is engine_of(node, "microos.traces") is None
+        assert engine_client_of(node, "shop.a") is engine_client_of(node, "other") is not None
+        assert engine_client_of(node, "shop.[a]b") not in (engine_client_of(node, "other"), None)
+        assert (
+            engine_client_of(node, "shop.[a]") is engine_client_of(node, "microos.traces") is None
+        )
 
 
 async def test_an_unusable_backend_fails_at_startup(
@@ -312,7 +314,7 @@ async def test_a_durable_bucket_needs_a_server_that_persists_every_write(
             ):
                 redis.execute_command(*command.split())
                 for bucket in ("stock", "accepted"):
-                    engine_of(node, bucket).backend.probe()
+                    engine_client_of(node, bucket).backend.probe()
                 with pytest.raises(RejectedError, match=problem) as raised:
                     await stock.put("book", 2)
                 assert raised.value.reason == "not_durable"
@@ -388,9 +390,9 @@ async def test_the_member_enforces_the_policy_for_an_untrusted_client(redis_url:
                 EngineWrite("inbox", False, [(b"k", None)], 0, None, False, amount=0),
             ):
                 with pytest.raises(UnauthorizedError):
-                    await engine_of(client).run(None, request, PATIENCE)
+                    await engine_client_of(client).run(None, request, PATIENCE)
             listing = EngineScan("", False, b"secret", b"", 10)
-            assert await engine_of(client).run(None, listing, PATIENCE) == [b"prices"]
+            assert await engine_client_of(client).run(None, listing, PATIENCE) == [b"prices"]
 
 
 class Load:
@@ -530,7 +532,7 @@ async def test_buckets_follow_a_resharding_and_a_failover() -> None:
             offset = first.info()["master_repl_offset"]
             await until(lambda: replica.info()["slave_repl_offset"] >= offset)
             await check_that_a_hung_shard_fails_fast(servers)
-            engine_of(node).backend.probe()
+            engine_client_of(node).backend.probe()
             with pytest.raises(RejectedError, match="a failover can lose recent writes"):
                 await node.kv.bucket("stock", durable=True).put("book", 1)
             servers[0].stop()
@@ -564,7 +566,7 @@ async def test_keys_move_in_both_directions_with_their_ttls(
 ) -> None:
     monkeypatch.setattr("microos.kv._move.BATCH_SIZE", 40)
     async with opened({"backend": private(redis_url)}) as node:
-        engine_of(node).page_max = 45
+        engine_client_of(node).page_max = 45
         external, embedded = node.kv._buckets.ends_of_move("carts", False, durable)
         values: dict[Any, int] = {b"\xff%d" % n: n for n in range(50)}
         await embedded.put_many(values)

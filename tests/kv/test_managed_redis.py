@@ -23,11 +23,11 @@ import redis
 import trio
 
 from microos.errors import SettingsError, UnavailableError, UncertainError
-from microos.kv._engine import open_bucket_backend
+from microos.kv._engine_client import open_bucket_backend
 from microos.kv._redis import ACL_COMMANDS, _NotExecutedError, _translate
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.kv.test_backends import conform
-from tests.kv.test_engines import Load, engine_of, opened, until
+from tests.kv.test_engines import Load, engine_client_of, opened, until
 from tests.proc.processes import eventually, free_port, suspend
 from tests.servers.caches import Certificates, connect, running_cache, running_redis_cluster
 from tests.servers.databases import PASSWORD, Server
@@ -264,7 +264,7 @@ async def test_a_server_that_cannot_serve_for_a_while_is_unavailable(single: Ins
     admin = single.admin
     async with opened({"backend": single.app_url}) as node:
         hits = node.kv.bucket("hits", int)
-        backend = engine_of(node).backend
+        backend = engine_client_of(node).backend
         await hits.put("k", 0)
 
         async def check_that_writes_fail(problem: str | None) -> None:

@@ -1,4 +1,4 @@
-"""The health engine finds each problem of a cluster, and none in a healthy one."""
+"""The health evaluator finds each problem of a cluster, and none in a healthy one."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from microos.kv._durable import DurableUsage
 from microos.log._recent import LogLine, recent
 from microos.metrics._traffic import CallStatistics
 from microos.monitor import Finding
-from microos.monitor._engine import diagnose
+from microos.monitor._evaluator import diagnose
 from microos.monitor._reachability import PathResult, ReachabilityReport
 from microos.monitor._recent_calls import RecentCalls
 from microos.monitor._reports import ServiceHealth

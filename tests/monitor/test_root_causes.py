@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from microos._base.types import Address
 from microos._net.path_probe import TcpProbe
-from microos.monitor._engine import diagnose
+from microos.monitor._evaluator import diagnose
 from microos.monitor._inventory import Outage
 from microos.monitor._reachability import PathResult, ReachabilityReport
 from microos.monitor._recent_calls import RecentCalls

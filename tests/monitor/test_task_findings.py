@@ -168,7 +168,8 @@ def test_a_policy_hides_no_backlog_and_a_schedule_that_it_denies_is_reported() -
         await cluster.sleep(25.0)
 
         problems = {
-            each.check: each.problem for each in await node.monitor._engine.findings(1, probe=True)
+            each.check: each.problem
+            for each in await node.monitor._evaluator.findings(1, probe=True)
         }
 
         assert "mailer.send" in problems["task_backlog"]

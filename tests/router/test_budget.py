@@ -49,7 +49,7 @@ def test_calls_and_retries_count_for_ten_seconds() -> None:
     assert spend(budget, 15.0, 0.1) == RESERVE
 
 
-def test_a_long_idle_period_clears_all_slots() -> None:
+def test_a_long_idle_period_clears_all_intervals() -> None:
     budget = RetryBudget()
     for second in range(30):
         budget.record_call(float(second))

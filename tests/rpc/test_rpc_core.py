@@ -151,7 +151,7 @@ def test_an_invalid_call_raises_and_sends_nothing() -> None:
     core.check()
 
 
-def test_calls_above_the_limit_wait_for_a_slot_until_their_deadline() -> None:
+def test_calls_above_the_limit_wait_for_a_permit_until_their_deadline() -> None:
     pair = Pair()
     ids = [pair.call(timeout=9.0) for _ in range(limits.RPC_CALLS_MAX)]
     impatient, cancelled, patient = pair.call(), pair.call(timeout=5.0), pair.call(timeout=5.0)

@@ -1170,7 +1170,7 @@ CANARIES = (
     ),
     Canary(
         name="leaves-tasks-beside-idle-workers",
-        breaks="A command assigns only one task of each function, however many slots are free.",
+        breaks="A command assigns only one task of each function, however much capacity is free.",
         module="microos.task._state_machine",
         text="heapreplace(order, (turns[name].last_fence, name))",
         replacement="heappop(order)",

@@ -14,7 +14,7 @@ from microos._base.types import region_of
 from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
 from microos.service._service import Service
 from microos.settings import GossipSettings, Settings
-from microos.testing._sim import cluster as engine
+from microos.testing._sim import cluster as simulated
 from microos.testing._sim.cluster import SCENARIO_TIMEOUT
 from microos.testing._sim.memory_network import Bottleneck, MemoryHost
 from microos.testing._sim.network import FaultProfile
@@ -37,7 +37,7 @@ class Bounds(msgspec.Struct, frozen=True):
     tick: float = 0.01
 
 
-class Cluster(engine.Cluster):
+class Cluster(simulated.Cluster):
     """A simulated cluster that fails its scenario when a node breaks an invariant.
 
     Args:
@@ -117,7 +117,7 @@ class Cluster(engine.Cluster):
         scenario: Callable[[Any], Awaitable[None]],
         within: float = SCENARIO_TIMEOUT,
     ) -> None:
-        async def checked(cluster: engine.Cluster) -> None:
+        async def checked(cluster: simulated.Cluster) -> None:
             await scenario(cluster)
             self.checks.end()
 

@@ -112,7 +112,7 @@ def test_another_service_cannot_take_an_id(driver: Driver) -> None:
     assert driver.enqueue("t", name="mailer.other") == "conflict"
 
 
-def test_functions_take_turns_for_a_shared_slot(driver: Driver) -> None:
+def test_functions_take_turns_for_shared_capacity(driver: Driver) -> None:
     other = "mailer.other"
     for number in range(3):
         driver.enqueue(f"a{number}")
@@ -129,7 +129,7 @@ def test_functions_take_turns_for_a_shared_slot(driver: Driver) -> None:
     assert order in ("ababab", "bababa")
 
 
-def test_functions_share_the_slots_of_a_new_worker(driver: Driver) -> None:
+def test_functions_share_the_capacity_of_a_new_worker(driver: Driver) -> None:
     other = "mailer.other"
     for number in range(4):
         driver.enqueue(f"a{number}")
@@ -182,7 +182,9 @@ def test_a_pause_returns_unaccepted_tasks_and_cannot_undo_a_later_registration(
     assert driver.running() == ["accepted", "unseen"]
 
 
-def test_a_cancelled_attempt_keeps_its_slot_and_cannot_touch_the_next_task(driver: Driver) -> None:
+def test_a_cancelled_attempt_keeps_its_capacity_and_cannot_touch_the_next_task(
+    driver: Driver,
+) -> None:
     driver.register(1, FunctionSpec(NAME, concurrency=5, global_concurrency=1))
     driver.enqueue("t")
     fence = driver["t"].fence
@@ -195,9 +197,9 @@ def test_a_cancelled_attempt_keeps_its_slot_and_cannot_touch_the_next_task(drive
     assert (before, driver["t"].state) == ("queued", "running")
 
 
-@pytest.mark.parametrize(("workers", "slots"), [(1, [4]), (3, [2, 2, 2]), (6, [1] * 6)])
+@pytest.mark.parametrize(("workers", "capacities"), [(1, [4]), (3, [2, 2, 2]), (6, [1] * 6)])
 def test_the_workers_of_a_machine_divide_its_cpus(
-    driver: Driver, workers: int, slots: list[int]
+    driver: Driver, workers: int, capacities: list[int]
 ) -> None:
     functions = [FunctionSpec(name, 64, uses_process=True) for name in (NAME, "mailer.other")]
     for session in range(1, workers + 1):
@@ -207,7 +209,7 @@ def test_the_workers_of_a_machine_divide_its_cpus(
     for number in range(20):
         driver.enqueue(f"t{number}", name=functions[number % 2].name)
 
-    assert [len(driver.running(session)) for session in range(1, workers + 1)] == slots
+    assert [len(driver.running(session)) for session in range(1, workers + 1)] == capacities
     assert len(driver.running(9)) == 3
 
 

@@ -29,7 +29,7 @@ class MetricValue(Struct, omit_defaults=True):
 class InstanceValue(Struct):
     instance: str
     node: str
-    """The node that holds the instance slot, or an empty string if its process has exited."""
+    """The node that holds the instance, or an empty string if its process has exited."""
     total: MetricValue
 
 

@@ -175,7 +175,7 @@ class EventNotice(Struct):
 
 
 class Alert(Struct):
-    """A finding of the health engine, as the console shows it."""
+    """A finding of the health evaluator, as the console shows it."""
 
     id: str
     check: str

@@ -5,7 +5,7 @@
 | task.lost | every acknowledged task runs, and every acknowledged delayed event is published |
 | task.no_effect | a task or delayed event is never stored after a definite error |
 | task.early | nothing runs or is published before some clock has shown its due time |
-| task.assignment | no task waits beside a free slot, and no paused or suspected worker gets one |
+| task.assignment | no task waits beside free capacity, and no paused or suspected worker gets one |
 | task.concurrency | no more attempts run than a worker's or the cluster's limit allows |
 | task.rate | attempts are assigned no faster than the function's rate |
 | task.dependency | a task starts only after all of its dependencies, and fails only if one has |
@@ -111,7 +111,7 @@ class TaskChecker:
         for _, event in done.events:
             if isinstance(event, TasksChanged):
                 self._check_assignments()
-                self._check_idle_slots()
+                self._check_idle_capacity()
                 for id in map(id_of, event.finished):
                     self._finished(id)
         self._check_events_and_ticks()
@@ -138,7 +138,7 @@ class TaskChecker:
             self._fail("rate", f"{attempt.id} follows after {now - self._last_metered:.6f} s")
         self._last_metered = now
 
-    def _check_idle_slots(self) -> None:
+    def _check_idle_capacity(self) -> None:
         if ("shop.work", False) not in self._state_machine.tasks.queues:
             return
         self._sim.sometimes("task.backlog")

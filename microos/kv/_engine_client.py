@@ -129,7 +129,7 @@ class _Job:
         return self.claim()
 
 
-class BucketEngine:
+class EngineClient:
     """One node's connection to the engine that a URL names.
 
     Raises:

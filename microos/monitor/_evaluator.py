@@ -1,4 +1,4 @@
-"""The health engine, which feeds `doctor`, the console, the HTTP API and the metrics.
+"""The health evaluator, which feeds `doctor`, the console, the HTTP API and the metrics.
 
     request ─▶ snapshot (`_snapshot.py`) ─┬─▶ rules (`_*_rules.py`) ─▶ findings, most urgent first
                latest network probe ──────┘
@@ -98,7 +98,7 @@ def diagnose(snapshot: ClusterSnapshot) -> list[Finding]:
     return sorted(findings, key=lambda finding: LEVELS.index(finding.level))
 
 
-class HealthEngine:
+class HealthEvaluator:
     """Evaluates the rules on demand. The caller must already be authorized."""
 
     def __init__(self, node: HealthSources) -> None:
