@@ -28,7 +28,7 @@ from microos.event._replication import UNREACHABLE_AFTER
 from microos.event._subscriber import COMMIT_INTERVAL
 from microos.kv._durable_expiry import TICK_INTERVAL_MAX
 from microos.monitor._snapshot import DATA_LOSS_WINDOW
-from microos.ring.relay import FORWARD_AFTER
+from microos.ring.coordination import FORWARD_AFTER
 from microos.ring.store import FILL_SHARE, TOMBSTONE_SHARE
 from microos.rpc import peer_clock
 from microos.task._cron_ticker import CLOCK_CORRECTION
@@ -158,7 +158,7 @@ def test_the_numbers_in_the_guarantees_match_the_code() -> None:
         f"makes no progress for {UNREACHABLE_AFTER:g} s",
         f"no read barrier succeeds within {PROBE_TIMEOUT} s",
         f"({wan.gossip.probe_timeout_max:g} s in the `wan` preset)",
-        f"After {FORWARD_AFTER} s, another owner relays",
+        f"After {FORWARD_AFTER} s, another owner forwards",
         f"within {lan_failover:g} s ({wan_failover:g} s with the `wan` preset)",
     ]
     text = " ".join(GUARANTEES.read_text(encoding="utf-8").split())

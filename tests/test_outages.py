@@ -32,7 +32,7 @@ from microos.db._cassandra import CassandraBackend
 from microos.errors import RejectedError, SettingsError, UnavailableError, UncertainError
 from microos.router import Policy
 from tests.behavior.app import PATIENCE, SETTINGS
-from tests.db.relay import Relay
+from tests.db.tcp_proxy import TcpProxy
 from tests.proc import processes
 from tests.servers.caches import connect, running_cache
 from tests.servers.databases import PASSWORD, USER, Server, running
@@ -218,13 +218,13 @@ def hung(server: Server) -> Iterator[None]:
 
 
 @contextmanager
-def unreachable(relay: Relay) -> Iterator[None]:
+def unreachable(proxy: TcpProxy) -> Iterator[None]:
     """Stands in for `killed` where a restart takes too long."""
-    relay.stop()
+    proxy.stop()
     try:
         yield
     finally:
-        relay.start()
+        proxy.start()
 
 
 @contextmanager
@@ -237,12 +237,12 @@ def reconfigured(run: Callable[[str], object], change: str, undo: str) -> Iterat
 
 
 @contextmanager
-def responses_replaced(relay: Relay, status: str) -> Iterator[None]:
+def responses_replaced(proxy: TcpProxy, status: str) -> Iterator[None]:
     """The server runs each request, but a proxy responds with a page of its own."""
     headers = "Content-Type: text/html\r\nContent-Length: 6\r\nConnection: close"
-    relay.response = f"HTTP/1.1 {status}\r\n{headers}\r\n\r\n<html>".encode()
+    proxy.response = f"HTTP/1.1 {status}\r\n{headers}\r\n\r\n<html>".encode()
     yield
-    relay.response = b""
+    proxy.response = b""
 
 
 @contextmanager
@@ -256,7 +256,7 @@ def restarted_as_standby(server: Server) -> Iterator[None]:
 
 
 @contextmanager
-def demoted(old: Server, new: Server, relay: Relay) -> Iterator[None]:
+def demoted(old: Server, new: Server, proxy: TcpProxy) -> Iterator[None]:
     """The old primary keeps its connections but turns read-only, and its address moves on."""
     if old.url.startswith("mysql"):
         execute(old, "SET GLOBAL read_only = ON")
@@ -269,7 +269,7 @@ def demoted(old: Server, new: Server, relay: Relay) -> Iterator[None]:
         eventually(lambda: not execute(old, earlier), "the last writable transactions have ended")
     yield
     copy_database(old.url, new.url)
-    relay.server = port_of(new)
+    proxy.server = port_of(new)
 
 
 def execute(server: Server, statement: str) -> Any:
@@ -287,13 +287,13 @@ def port_of(server: Server) -> int:
 
 
 @contextmanager
-def relayed(server: Server) -> Iterator[tuple[Relay, str]]:
-    """Yield a relay, and the server's URL through that relay."""
-    relay = Relay(port_of(server))
+def proxied(server: Server) -> Iterator[tuple[TcpProxy, str]]:
+    """Yield a proxy, and the server's URL through that proxy."""
+    proxy = TcpProxy(port_of(server))
     try:
-        yield relay, server.url.replace(f":{port_of(server)}", f":{relay.port}")
+        yield proxy, server.url.replace(f":{port_of(server)}", f":{proxy.port}")
     finally:
-        relay.stop()
+        proxy.stop()
 
 
 # Servers.
@@ -307,7 +307,7 @@ def sqlite(name: str, request: pytest.FixtureRequest) -> Setup:
 
 
 def sql_server(name: str, request: pytest.FixtureRequest) -> Setup:
-    with running(name) as old, running(name) as new, relayed(old) as (relay, url):
+    with running(name) as old, running(name) as new, proxied(old) as (proxy, url):
         faults: list[Fault] = [partial(hung, old), partial(killed, old)]
         if name == "postgresql":
             faults.append(partial(restarted_as_standby, old))
@@ -316,19 +316,19 @@ def sql_server(name: str, request: pytest.FixtureRequest) -> Setup:
                 execute(server, f"CREATE USER shop IDENTIFIED BY '{PASSWORD}'")
                 execute(server, "GRANT ALL ON test.* TO shop")
             url = url.replace(USER, "shop")
-        yield url, [*faults, partial(demoted, old, new, relay)]
+        yield url, [*faults, partial(demoted, old, new, proxy)]
 
 
 def cassandra(name: str, request: pytest.FixtureRequest) -> Setup:
     server = request.getfixturevalue("cassandra_server")
     replication = "{'class': 'SimpleStrategy', 'replication_factor': %d}"
     keyspace = f"KEYSPACE outages WITH replication = {replication}"
-    with closing(CassandraBackend(server.url, 1)) as admin, relayed(server) as (relay, url):
+    with closing(CassandraBackend(server.url, 1)) as admin, proxied(server) as (proxy, url):
         admin._execute(f"CREATE {keyspace % 1}")
         no_quorum = partial(
             reconfigured, admin._execute, f"ALTER {keyspace % 3}", f"ALTER {keyspace % 1}"
         )
-        faults: list[Fault] = [no_quorum, partial(hung, server), partial(unreachable, relay)]
+        faults: list[Fault] = [no_quorum, partial(hung, server), partial(unreachable, proxy)]
         yield url.replace("/test", "/outages"), faults
 
 
@@ -346,15 +346,15 @@ def search_engine(name: str, request: pytest.FixtureRequest) -> Setup:
         command = f'PUT _settings {{"index.blocks.{block}": %s}}'
         return partial(reconfigured, administer, command % "true", command % "false")
 
-    with relayed(server) as (relay, url):
+    with proxied(server) as (proxy, url):
         statuses = ("200 OK", "502 Bad Gateway", "503 Service Unavailable")
         faults: list[Fault] = [
             blocked("write"),
             blocked("read_only_allow_delete"),  # This is what a full disk causes.
             partial(reconfigured, administer, "POST _close ", "POST _open "),
-            *(partial(responses_replaced, relay, status) for status in statuses),
+            *(partial(responses_replaced, proxy, status) for status in statuses),
             partial(hung, server),
-            partial(killed, server) if name == "elasticsearch" else partial(unreachable, relay),
+            partial(killed, server) if name == "elasticsearch" else partial(unreachable, proxy),
         ]
         yield f"{url}/outages", faults
 

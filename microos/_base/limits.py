@@ -552,7 +552,7 @@ KV_OPERATIONS_MAX = 8192
 KV_OPERATION_BYTES = 4 * KIB
 """Large writes are weighted by size: each block of this many bytes counts as an extra operation."""
 
-KV_RELAYED_MAX = 65_536
+KV_COORDINATED_MAX = 65_536
 """The maximum number of conditional writes that a node coordinates on behalf of its peers."""
 
 KV_CLIENT_OPERATIONS_MAX = 16_384
@@ -570,7 +570,7 @@ KV_CLIENT_WATCHED_BUCKETS_MAX = 1024
 KV_OUTCOMES_MAX = 16_384
 """The number of conditional write results that a coordinator caches to deduplicate retries.
 
-At full load, this covers the last few seconds of relayed writes.
+At full load, this covers the last few seconds of forwarded writes.
 """
 
 KV_BACKLOG_BYTES = 128 * MIB
@@ -589,7 +589,7 @@ KV_ENGINE_QUEUE_MAX = 65_536
 """The number of a node's requests that may wait for one external engine."""
 
 KV_ENGINE_PAGE = 250_000
-KV_ENGINE_RELAYED_PAGE = 8192
+KV_ENGINE_GATEWAY_PAGE = 8192
 """The keys that a scan collects in one pass over an engine, for this node and for a client."""
 
 KV_WATCHERS_MAX = 500_000

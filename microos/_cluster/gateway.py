@@ -95,8 +95,8 @@ class ClientGateway:
             verified = await self._verify(call.token, recipient)
         identity, token_error = verified
         if is_untrusted(call.caller):
-            is_relayed = bool(call.flags & COMMAND)
-            return Actor(identity, call.source, call.caller, token_error, is_relayed=is_relayed)
+            is_delegated = bool(call.flags & COMMAND)
+            return Actor(identity, call.source, call.caller, token_error, is_delegated=is_delegated)
         kind: ActorKind = "command" if call.flags & COMMAND else "application"
         return Actor(
             identity, call.source, "", token_error, "console" if call.flags & CONSOLE else kind

@@ -2,17 +2,18 @@
 
 The dialer tries the leaf's address first. If that doesn't work promptly, it asks the leaf to open
 the connection instead (*connection reversal*), through the nodes that the leaf keeps links to. If
-the leaf can't reach the dialer either, such a relay carries the connection as a *tunnel*:
+the leaf can't reach the dialer either, one of those nodes, the *mediator*, carries the connection
+as a *tunnel*:
 
-    dialer ─── REVERSE ──▶ relay ─── REVERSE ──▶ leaf
-           ◀──────────────── TCP ───────────────
-           ◀── DATA, ACK ─▶ relay ◀── DATA, ACK ─▶       only if TCP fails too
+    dialer ─── REVERSE ──▶ mediator ─── REVERSE ──▶ leaf
+           ◀───────────────── TCP ─────────────────
+           ◀─ DATA, ACK ─▶ mediator ◀─ DATA, ACK ─▶     only if TCP fails too
 
-Either way the result is an ordinary link, with an end-to-end handshake and TLS session, so a relay
-vouches for nobody. It keeps no state either: a tunnel is reset if any of its frames is lost.
-Untrusted clients can't send these frames, so they reverse connections but never use tunnels.
+Either way the result is an ordinary link, with an end-to-end handshake and TLS session, so a
+mediator vouches for nobody. It keeps no state either: a tunnel is reset if any of its frames is
+lost. Untrusted clients can't send these frames, so they reverse connections but never use tunnels.
 
-Sources: connection reversal and relaying in RFC 5128, §3.1 and §3.2.
+Sources: RFC 5128, §3.1 for tunnels and §3.2 for connection reversal.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,14 +34,14 @@ from microos._net.network import Buffer
 from microos._net.wire import Channel
 
 HEAD_START = 0.1
-"""Seconds for which a direct dial runs alone, so that an open network needs no relay."""
+"""Seconds for which a direct dial runs alone, so that an open network needs no mediator."""
 
 WINDOW = 64 * limits.KIB
 """The maximum number of bytes in a tunnel that its receiver hasn't read yet."""
 
 
-class RelayKind(IntEnum):
-    """What a `RelayFrame` means."""
+class RendezvousKind(IntEnum):
+    """What a `RendezvousFrame` means."""
 
     REVERSE = 0
     """Asks the leaf to connect to the sender."""
@@ -49,15 +50,15 @@ class RelayKind(IntEnum):
     """Data at `offset`, or the end of the stream if there is none."""
     ACK = 3
     RESET = 4
-    """The tunnel is closed, or the relay has no link to the other node."""
+    """The tunnel is closed, or the mediator has no link to the other node."""
 
 
-class RelayFrame(msgspec.Struct, frozen=True, array_like=True):
-    """A message to or from a node that is reached through a relay."""
+class RendezvousFrame(msgspec.Struct, frozen=True, array_like=True):
+    """A message to or from a node that is reached through a mediator."""
 
-    kind: RelayKind
+    kind: RendezvousKind
     peer: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=64)]
-    """The destination on the way to the relay, and the source once it has been forwarded."""
+    """The destination on the way to the mediator, and the source once it has been forwarded."""
     tunnel: int = 0
     offset: int = 0
     data: bytes = b""
@@ -66,18 +67,18 @@ class RelayFrame(msgspec.Struct, frozen=True, array_like=True):
     is_forwarded: bool = False
 
 
-decode_relay_frame: Decoder[RelayFrame] = Decoder(RelayFrame)
+decode_rendezvous_frame: Decoder[RendezvousFrame] = Decoder(RendezvousFrame)
 
 
 class Tunnel:
-    """One end of a relayed connection, with the interface of a `ByteStream`."""
+    """One end of a connection through a mediator, with the interface of a `ByteStream`."""
 
     can_send_nowait = True
 
     def __init__(
         self,
         peer: Address,
-        send: Callable[[RelayKind, int, bytes], bool],
+        send: Callable[[RendezvousKind, int, bytes], bool],
         forget: Callable[[], object],
     ) -> None:
         self.peer = peer
@@ -88,13 +89,13 @@ class Tunnel:
         self._has_ended = self._is_broken = self._is_closed = False
         self._changed = trio.lowlevel.ParkingLot()
 
-    def receive(self, frame: RelayFrame) -> None:
+    def receive(self, frame: RendezvousFrame) -> None:
         """Handle a frame from the other end."""
         buffered = len(self._buffer)
-        if frame.kind is RelayKind.ACK:
+        if frame.kind is RendezvousKind.ACK:
             self._acknowledged = max(self._acknowledged, min(frame.offset, self._sent))
         elif (
-            frame.kind is RelayKind.DATA
+            frame.kind is RendezvousKind.DATA
             and frame.offset == self._read + buffered
             and buffered + len(frame.data) <= WINDOW
         ):
@@ -113,7 +114,7 @@ class Tunnel:
         part = bytes(data[: WINDOW - (self._sent - self._acknowledged)])
         if self._is_closed or self._is_broken or not part:
             return 0
-        if not self._send(RelayKind.DATA, self._sent, part):
+        if not self._send(RendezvousKind.DATA, self._sent, part):
             self.reset()
         self._sent += len(part)
         return len(part)
@@ -137,7 +138,7 @@ class Tunnel:
         del self._buffer[:max_bytes]
         self._read += len(data)
         if data and not self._has_ended:
-            self._send(RelayKind.ACK, self._read, b"")
+            self._send(RendezvousKind.ACK, self._read, b"")
         return data
 
     def channel_binding(self) -> str:
@@ -151,15 +152,15 @@ class Tunnel:
         await trio.lowlevel.checkpoint()
 
     def close(self) -> None:
-        self._end(RelayKind.DATA)
+        self._end(RendezvousKind.DATA)
 
     def abort(self) -> None:
-        self._end(RelayKind.RESET)
+        self._end(RendezvousKind.RESET)
 
-    def _end(self, kind: RelayKind) -> None:
+    def _end(self, kind: RendezvousKind) -> None:
         if not self._is_closed:
             self._is_closed = True
-            self._send(RelayKind.RESET if self._is_broken else kind, self._sent, b"")
+            self._send(RendezvousKind.RESET if self._is_broken else kind, self._sent, b"")
             self._forget()
             self._changed.unpark_all()
 
@@ -171,7 +172,7 @@ class Tunnel:
 
 
 class Rendezvous:
-    """Plays all three parts: the dialer, the relay and the leaf."""
+    """Plays all three parts: the dialer, the mediator and the leaf."""
 
     def __init__(self, local: LocalNode, tasks: NodeTasks, links: LinkManager) -> None:
         self._local = local
@@ -181,14 +182,14 @@ class Rendezvous:
         self._links = links
         self._timeout = DIAL_TIMEOUT * links.timeouts.latency_factor
         self._tunnels: dict[tuple[NodeId, NodeId, int], Tunnel] = {}
-        """The open tunnels by relay, peer and number. They count toward `limits.LINKS_MAX`."""
+        """The open tunnels by mediator, peer and number. They count toward `limits.LINKS_MAX`."""
         self._asked: dict[NodeId, set[NodeId]] = {}
-        """For each leaf that is being dialed, the relays that may have a link to it."""
+        """For each leaf that is being dialed, the mediators that may have a link to it."""
         self._reversing: set[NodeId] = set()
         self._changed = trio.lowlevel.ParkingLot()
 
     async def dial(
-        self, address: Address, leaf_id: NodeId, relays: Sequence[NodeId], own: Address | None
+        self, address: Address, leaf_id: NodeId, mediators: Sequence[NodeId], own: Address | None
     ) -> DialResult:
         """Try to get a link to a leaf, and return the result of the direct dial.
 
@@ -209,8 +210,8 @@ class Rendezvous:
                 await has_failed.wait()
             if self._links.is_linked(leaf_id):
                 return result
-            request = RelayFrame(RelayKind.REVERSE, leaf_id, address=own)
-            asked = self._asked[leaf_id] = {n for n in relays if self._send(n, request)}
+            request = RendezvousFrame(RendezvousKind.REVERSE, leaf_id, address=own)
+            asked = self._asked[leaf_id] = {n for n in mediators if self._send(n, request)}
             # The leaf may need one dial to find out that it must use a tunnel.
             with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
                 while asked and not self._links.is_linked(leaf_id):
@@ -223,8 +224,8 @@ class Rendezvous:
     def link_changed(self, node_id: NodeId) -> None:
         """Handle a link that came up, was lost, or couldn't be established."""
         if not self._links.is_linked(node_id):
-            for (relay_id, _, _), tunnel in self._tunnels.items():
-                if relay_id == node_id:
+            for (mediator_id, _, _), tunnel in self._tunnels.items():
+                if mediator_id == node_id:
                     tunnel.reset()
             for asked in self._asked.values():
                 asked.discard(node_id)
@@ -236,34 +237,36 @@ class Rendezvous:
         Raises:
             RemoteProtocolError: If the frame is malformed.
         """
-        frame = decode_relay_frame(body)
+        frame = decode_rendezvous_frame(body)
         key = sender, frame.peer, frame.tunnel
         if not frame.is_forwarded:
             self._forward(frame, sender)
         elif key in self._tunnels:
             self._tunnels[key].receive(frame)
-        elif frame.kind is RelayKind.REVERSE:
+        elif frame.kind is RendezvousKind.REVERSE:
             is_new = not (frame.peer in self._reversing or frame.peer == self._local.node_id)
             if is_new and len(self._reversing) < limits.HANDSHAKES_MAX:
                 self._reversing.add(frame.peer)
                 self._tasks.spawn(lambda: self._reverse(frame.peer, frame.address, sender))
-        elif frame.kind is RelayKind.OPEN and not self._local.is_untrusted:
+        elif frame.kind is RendezvousKind.OPEN and not self._local.is_untrusted:
             self._links.adopt(self._create_tunnel(*key))
-        elif frame.kind is RelayKind.RESET and not frame.tunnel:
+        elif frame.kind is RendezvousKind.RESET and not frame.tunnel:
             self._asked.get(frame.peer, set()).discard(sender)
             self._changed.unpark_all()
         elif frame.data and not self._local.is_untrusted:
-            self._send(sender, RelayFrame(RelayKind.RESET, frame.peer, frame.tunnel))
+            self._send(sender, RendezvousFrame(RendezvousKind.RESET, frame.peer, frame.tunnel))
 
-    def _forward(self, frame: RelayFrame, sender: NodeId) -> None:
+    def _forward(self, frame: RendezvousFrame, sender: NodeId) -> None:
         forwarded = msgspec.structs.replace(frame, peer=sender, is_forwarded=True)
         if self._links.is_linked(frame.peer) and self._send(frame.peer, forwarded):
-            self._local.runtime.counters["links.relayed_bytes"] += len(frame.data)
-        elif frame.kind is not RelayKind.RESET:
-            reset = RelayFrame(RelayKind.RESET, frame.peer, frame.tunnel, is_forwarded=True)
+            self._local.runtime.counters["links.tunneled_bytes"] += len(frame.data)
+        elif frame.kind is not RendezvousKind.RESET:
+            reset = RendezvousFrame(
+                RendezvousKind.RESET, frame.peer, frame.tunnel, is_forwarded=True
+            )
             self._send(sender, reset)
 
-    async def _reverse(self, node_id: NodeId, address: Address | None, relay_id: NodeId) -> None:
+    async def _reverse(self, node_id: NodeId, address: Address | None, mediator_id: NodeId) -> None:
         links = self._links
         try:
             if address is not None:
@@ -271,25 +274,25 @@ class Rendezvous:
                 if result.outcome == "ok" or self._local.is_untrusted:
                     return
             number = self._random.randrange(1 << 62) + 1
-            tunnel = self._create_tunnel(relay_id, node_id, number)
-            self._send(relay_id, RelayFrame(RelayKind.OPEN, node_id, number))
+            tunnel = self._create_tunnel(mediator_id, node_id, number)
+            self._send(mediator_id, RendezvousFrame(RendezvousKind.OPEN, node_id, number))
             result = await links.dial(tunnel.peer, node_id, self._timeout, stream=tunnel)
             if result.outcome != "ok":
                 tunnel.abort()
         finally:
             self._reversing.remove(node_id)
 
-    def _create_tunnel(self, relay_id: NodeId, peer_id: NodeId, number: int) -> Tunnel:
-        def send(kind: RelayKind, offset: int, data: bytes) -> bool:
-            frame = RelayFrame(kind, peer_id, number, offset, data)
-            return self._links.is_linked(relay_id) and self._send(relay_id, frame)
+    def _create_tunnel(self, mediator_id: NodeId, peer_id: NodeId, number: int) -> Tunnel:
+        def send(kind: RendezvousKind, offset: int, data: bytes) -> bool:
+            frame = RendezvousFrame(kind, peer_id, number, offset, data)
+            return self._links.is_linked(mediator_id) and self._send(mediator_id, frame)
 
-        key = relay_id, peer_id, number
-        address = self._links.address_of(relay_id) or Address("", 0)
+        key = mediator_id, peer_id, number
+        address = self._links.address_of(mediator_id) or Address("", 0)
         tunnel = self._tunnels[key] = Tunnel(address, send, lambda: self._tunnels.pop(key))
         return tunnel
 
-    def _send(self, node_id: NodeId, frame: RelayFrame) -> bool:
+    def _send(self, node_id: NodeId, frame: RendezvousFrame) -> bool:
         body = encode(frame)
         # Forwarding changes the node ID, which can take a hostile frame over the limit.
-        return len(body) <= 2 * WINDOW and self._links.send(node_id, Channel.RELAY, body)
+        return len(body) <= 2 * WINDOW and self._links.send(node_id, Channel.RENDEZVOUS, body)

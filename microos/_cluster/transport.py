@@ -214,9 +214,9 @@ class NodeTransport:
             linked = self.members.with_log()
         else:
             linked = self.gossip.core.anchors(node_id)
-        relays = [relay_id for relay_id in linked if relay_id != local.node_id]
+        mediators = [mediator_id for mediator_id in linked if mediator_id != local.node_id]
         own = None if self._address_book.is_leaf(local.node_id) else local.address
-        return await self._rendezvous.dial(address, node_id, relays, own)
+        return await self._rendezvous.dial(address, node_id, mediators, own)
 
     def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
         # Send all Raft messages at urgent priority to preserve their order. They can't starve other
@@ -333,7 +333,7 @@ class NodeTransport:
         if channel == Channel.GOSSIP:
             address = self._address_book.address_of(node_id) or Address("", 0)
             self.gossip.receive(body, node_id, boot, address)
-        elif channel == Channel.RELAY:
+        elif channel == Channel.RENDEZVOUS:
             self._rendezvous.receive(body, node_id)
         elif (receive := self.receivers.get(channel)) is not None:
             receive(body, node_id)

@@ -100,7 +100,7 @@ class Channel(IntEnum):
     SNAPSHOT = 5
     CONTROL = 6
     RPC = 7
-    RELAY = 8
+    RENDEZVOUS = 8
     STORE = 9
 
 
@@ -113,7 +113,7 @@ BODY_MAX = {
     Channel.SNAPSHOT: 128 * limits.KIB,
     Channel.CONTROL: limits.RPC_FRAME_MAX,
     Channel.RPC: limits.RPC_FRAME_MAX,
-    Channel.RELAY: 128 * limits.KIB,
+    Channel.RENDEZVOUS: 128 * limits.KIB,
     Channel.STORE: limits.FRAME_SMALL + limits.KIB,
 }
 

@@ -461,17 +461,17 @@ class Actor(msgspec.Struct, frozen=True):
     token_error: str = ""
     """Why the token is invalid, if one was sent."""
     kind: ActorKind = "command"
-    is_relayed: bool = False
+    is_delegated: bool = False
     """Whether an untrusted client says that it is running an admin operation for someone else."""
 
     @property
     def sources(self) -> tuple[str, ...]:
         """The calling services, all of which the rules must allow.
 
-        A relayed admin operation must not inherit the access of the client's service, and the
-        client must not escape the rules for its service by pretending to relay one.
+        A delegated admin operation must not inherit the access of the client's service, and the
+        client must not escape the rules for its service by pretending to run one.
         """
-        return (self.source, "") if self.is_relayed else (self.source,)
+        return (self.source, "") if self.is_delegated else (self.source,)
 
     @property
     def is_command(self) -> bool:

@@ -6,7 +6,7 @@
 
 Accounts and public keys are replicated to every node, so any node can issue and verify tokens
 locally. Only logins, revocations and changes to accounts or rules go through the Raft log. Clients
-that joined with a token hold no secrets, and relay what needs one to a member
+that joined with a token hold no secrets, and forward what needs one to a member
 (`_cluster/consensus/ask_member/operations.py`).
 
 If a service is configured with a service account (`auth.client_id`), its token is renewed

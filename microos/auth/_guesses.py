@@ -52,7 +52,7 @@ NETWORK_INTERVAL = 600.0
 """Seconds between a network's failures on an account that has reached its limit."""
 
 MACHINE_FACTOR = 4
-"""How many addresses' worth of failures an untrusted client's machine may relay.
+"""How many addresses' worth of failures an untrusted client's machine may cause.
 
 With a factor of 1, a single stranger could lock everyone out of a login page on that machine.
 """
@@ -138,7 +138,7 @@ class GuessLimiter:
 
 
 class MachineGuessLimiter:
-    """Tracks the failures that untrusted clients relay, whichever addresses they claim."""
+    """Tracks the failures that untrusted clients cause, whichever addresses they claim."""
 
     def __init__(self) -> None:
         factor = MACHINE_FACTOR

@@ -1,5 +1,5 @@
 """The records and commands of the auth state machine, as stored in the Raft log, and the requests
-that untrusted clients relay to a member.
+that untrusted clients send to a member.
 
 Commands never contain plaintext secrets. Passwords are hashed with Argon2id, generated secrets,
 authorization codes and refresh tokens are hashed with SHA-256, and private keys are encrypted with
@@ -297,7 +297,7 @@ class LoginGranted(msgspec.Struct, frozen=True, array_like=True, tag=2):
 AuthResult = AuthCommandApplied | LoginGranted
 
 
-# Requests that an untrusted client relays to a member. They never enter the Raft log.
+# Requests that an untrusted client sends to a member. They never enter the Raft log.
 
 
 class AccountCredentials(msgspec.Struct, frozen=True, array_like=True):

@@ -48,7 +48,7 @@ class SecretChecker:
         self._hashes = trio.CapacityLimiter(HASHES_MAX)
         self._strength_checks = trio.CapacityLimiter(1)  # zxcvbn isn't thread-safe.
         self._guesses = GuessLimiter()
-        self._relayed_guesses = MachineGuessLimiter()
+        self._client_guesses = MachineGuessLimiter()
         self._warned_at = -inf
 
     def client_address(self, given: str | None) -> str | None:
@@ -163,13 +163,13 @@ class SecretChecker:
             else:
                 self._guesses.record_failure(name, address, self._clock.now())
                 if machine:
-                    self._relayed_guesses.record_failure(name, machine, self._clock.now())
+                    self._client_guesses.record_failure(name, machine, self._clock.now())
             return matches
 
     def _check_limits(self, name: str, address: str | None, machine: str) -> None:
         self._guesses.check(name, address, self._clock.now())
         if machine and not self._guesses.is_familiar(name, address):
-            self._relayed_guesses.check(name, machine, self._clock.now())
+            self._client_guesses.check(name, machine, self._clock.now())
 
     async def _run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread."""

@@ -78,7 +78,7 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
 
     async def publish(rows: Sequence[OutboxRow]) -> None:
         records = [replace(decode_record(row.record), id=row.id) for row in rows]
-        await writer.append(records[0].topic, records, TIMEOUT, is_relayed=True)
+        await writer.append(records[0].topic, records, TIMEOUT, is_republished=True)
 
     rejected: dict[str, MicroosError] = {}
     retry_at, report_at = clock.now(), clock.now() + REPORT_INTERVAL

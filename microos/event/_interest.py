@@ -727,14 +727,14 @@ class SubscriptionDirectory:
 
     def _receive(self, body: bytes, caller: NodeId, _: DeferredResponder) -> bytes:
         update = _decode_update(body)
-        is_relayed = update.sender.node_id != caller
-        if is_relayed and update.added and self._member(update.sender) is None:
+        is_forwarded = update.sender.node_id != caller
+        if is_forwarded and update.added and self._member(update.sender) is None:
             # An acknowledgment promises delivery, which takes either a link or an address.
             raise UnavailableError("this node doesn't know the subscriber yet; retry shortly")
         return encode(self._apply(update))
 
     async def _receive_from_client(self, call: IncomingCall) -> bytes:
-        """Apply or relay an untrusted client's update.
+        """Apply or forward an untrusted client's update.
 
         Subscribing needs no permission here, because every message is authorized when it is sent.
         """

@@ -75,7 +75,7 @@ from microos.event._topic import (
 T = TypeVar("T")
 
 ENDPOINT = "microos.messages"
-RELAY_ENDPOINT = "microos.messages.relay"
+FORWARD_ENDPOINT = "microos.messages.relay"
 """The endpoint at which a trusted node accepts an untrusted client's messages for any node."""
 
 READER_PREFIX = "microos.subscriptions."
@@ -196,7 +196,7 @@ class _MessageOutbox(msgspec.Struct, eq=False):
 
 _Batch = Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
 _decode: Decoder[list[MessageEnvelope]] = Decoder(_Batch)
-_decode_relayed: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
+_decode_forwarded: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
 _decode_rejected: Decoder[list[int]] = Decoder(list[int])
 """Decodes the indexes of a batch's rejected deliveries. `~index` marks an unreadable one."""
 _decode_subscription: Decoder[Subscription] = Decoder(Subscription)
@@ -242,7 +242,7 @@ class MessageBus:
         )
         kernel.calls.serve_inline(ENDPOINT, self._receive)
         if not kernel.local.is_untrusted:
-            kernel.gateway.serve(RELAY_ENDPOINT, self._relay)
+            kernel.gateway.serve(FORWARD_ENDPOINT, self._forward_for_client)
         kernel.members.on_change(self._update_declared)
         kernel.shutdown.on_leave(self._finish_sending)
         self.access.on_change(self._check_readers)
@@ -306,13 +306,13 @@ class MessageBus:
         if not self._directory.is_informed():
             await self._directory.wait_informed(timeout)
 
-    def forward_event(self, topic: str, value: bytes, span: bytes, *, is_relayed: bool) -> None:
+    def forward_event(self, topic: str, value: bytes, span: bytes, *, is_republished: bool) -> None:
         """Forward a durable event to transient subscribers, skipping any that are backlogged.
 
         Args:
-            is_relayed: Whether the event was authorized earlier, for its original publisher.
+            is_republished: Whether the event was authorized earlier, for its original publisher.
         """
-        client_id = self._kernel.node_id if is_relayed else ""
+        client_id = self._kernel.node_id if is_republished else ""
         receivers = []
         for targets in self._directory.receivers(topic):
             available = [target for target in targets if self._has_room(target.node_id)]
@@ -417,12 +417,12 @@ class MessageBus:
         elif node_id == kernel.node_id or not (kernel.local.is_untrusted or is_untrusted(node_id)):
             kernel.calls.post(node_id, ENDPOINT, encode(envelopes), deadline, done, gather=True)
         elif kernel.local.is_untrusted:
-            relay_id = kernel.log.followed if is_untrusted(node_id) else node_id
-            if relay_id is None:
+            next_hop = kernel.log.followed if is_untrusted(node_id) else node_id
+            if next_hop is None:
                 kernel.calls.scheduler.call_soon(partial(done, UnavailableError("no member")))
             else:
                 body = encode((node_id, envelopes))
-                kernel.calls.post(relay_id, RELAY_ENDPOINT, body, deadline, done, gather=True)
+                kernel.calls.post(next_hop, FORWARD_ENDPOINT, body, deadline, done, gather=True)
         else:
 
             async def deliver() -> None:
@@ -435,9 +435,9 @@ class MessageBus:
 
             kernel.tasks.spawn(deliver)
 
-    async def _relay(self, call: IncomingCall) -> bytes:
+    async def _forward_for_client(self, call: IncomingCall) -> bytes:
         """Deliver the messages that an untrusted client is allowed to publish."""
-        node_id, envelopes = _decode_relayed(call.body)
+        node_id, envelopes = _decode_forwarded(call.body)
         _check_recipients(envelopes)
         allowed = {}
         for index, envelope in _by_index(envelopes).items():

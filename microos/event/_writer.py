@@ -103,13 +103,13 @@ class EventWriter:
         records: Sequence[EventRecord],
         timeout: float,
         *,
-        is_relayed: bool = False,
+        is_republished: bool = False,
     ) -> Appended:
         """Append records in order.
 
         Args:
             topic: The label for traces and metrics. The records themselves may have other topics.
-            is_relayed: Whether the records come from other publishers. They continue their own
+            is_republished: Whether the records come from other publishers. They continue their own
                 traces, and have already been authorized.
 
         Raises:
@@ -119,8 +119,8 @@ class EventWriter:
         recorder = self._kernel.telemetry.recorder
         with recorder.span("publish", topic, durations=self._durations) as span:
             # Dead letters keep their span too, whose trace contains the failed attempts.
-            is_relayed |= topic.endswith(DEAD_LETTER_SUFFIX)
-            records = self._stamp(records, span.encode_event_context(), is_relayed)
+            is_republished |= topic.endswith(DEAD_LETTER_SUFFIX)
+            records = self._stamp(records, span.encode_event_context(), is_republished)
             positions: list[int] = []
             for batch in self._batches(records):
                 first = len(positions)
@@ -145,13 +145,13 @@ class EventWriter:
                     fresh = [each for index, each in enumerate(fresh) if index not in repeated]
                 if fresh and not self._messages.is_prepared:
                     await self._learn_subscribers(timeout)
-                self._notify_subscribers(fresh, is_relayed)
+                self._notify_subscribers(fresh, is_republished)
             ids = list(map(effective_id, records, positions))
             span.fields = {EVENT_ID: " ".join(ids[:TRACED_IDS_MAX])[: limits.SPAN_TEXT_MAX]}
         return Appended(positions, ids)
 
     def _stamp(
-        self, records: Sequence[EventRecord], span: bytes, is_relayed: bool
+        self, records: Sequence[EventRecord], span: bytes, is_republished: bool
     ) -> list[EventRecord]:
         """Return copies of the records with their timestamps, trace contexts and broker IDs."""
         # Dead letters also get the current time, so that they appear in queries for recent events.
@@ -162,7 +162,7 @@ class EventWriter:
             if not id and self._is_in_broker(record.topic):
                 # Unlike our own consumers, a broker's expect the ID in the record.
                 id = self._new_id()
-            own_span = record.span if is_relayed and record.span else span
+            own_span = record.span if is_republished and record.span else span
             stamped.append(msgspec.structs.replace(record, id=id, time=now, span=own_span))
         return stamped
 
@@ -176,21 +176,23 @@ class EventWriter:
         with suppress(MicroosError):
             await in_node(self._messages.prepare(timeout))
 
-    def _notify_subscribers(self, records: list[EventRecord], is_relayed: bool) -> None:
+    def _notify_subscribers(self, records: list[EventRecord], is_republished: bool) -> None:
         """Forward newly stored events to transient subscribers."""
         for record in records:
             # A retried dead letter was forwarded when it was first published.
             if not self._messages.may_have_subscribers(record.topic) or original_id(record):
                 continue
             if current_front_end.get() is None:
-                self._forward(record, is_relayed)
+                self._forward(record, is_republished)
             else:
-                forward = partial(self._forward, record, is_relayed)
+                forward = partial(self._forward, record, is_republished)
                 self._kernel.tasks.portal.post(partial(context_for_node().run, forward))
 
-    def _forward(self, record: EventRecord, is_relayed: bool) -> None:
-        payload = _message_payload(record, is_relayed=is_relayed)
-        self._messages.forward_event(record.topic, payload, record.span, is_relayed=is_relayed)
+    def _forward(self, record: EventRecord, is_republished: bool) -> None:
+        payload = _message_payload(record, is_republished=is_republished)
+        self._messages.forward_event(
+            record.topic, payload, record.span, is_republished=is_republished
+        )
 
     def _batches(self, records: list[EventRecord]) -> list[list[Any]]:
         """Split records into batches: of records for the broker, or of bytes for the store."""
@@ -303,11 +305,11 @@ def _check_encodable(topic: str, name: str, text: str) -> None:
         ) from None
 
 
-def _message_payload(record: EventRecord, *, is_relayed: bool) -> bytes:
+def _message_payload(record: EventRecord, *, is_republished: bool) -> bytes:
     """Return the payload for transient subscribers, falling back to bytes if it is malformed."""
     try:
         payload = packed_value(record)
-        if is_relayed:
+        if is_republished:
             # The payload is spliced into a batch, so anything but one value could forge a message.
             msgspec.msgpack.decode(payload, type=msgspec.Raw)
         return payload

@@ -133,7 +133,7 @@ class Gossip:
             "period": self._prober.on_period,
             "ack_timeout": self._prober.on_ack_timeout,
             "verdict": self._prober.on_verdict,
-            "relay": self._prober.on_relay,
+            "indirect": self._prober.on_indirect_timeout,
             "evidence_dial": self._prober.on_evidence_dial,
             "suspect": self._updates.on_suspicion,
             "remind": self._updates.on_remind,

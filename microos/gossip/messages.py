@@ -70,7 +70,7 @@ class NackReason(IntEnum):
     """Why a probe was not acknowledged."""
 
     SILENCE = 1
-    """The relay received no ack in time."""
+    """The helper received no ack in time."""
     NOT_ME = 2
     """The ping was meant for a different process."""
 
@@ -91,7 +91,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class PingAck(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Acknowledges a `Ping`. In an indirect probe, the relay acks on behalf of the target."""
+    """Acknowledges a `Ping`. In an indirect probe, the helper acks on behalf of the target."""
 
     seq: U64
     incarnation: Counter
@@ -109,7 +109,7 @@ class PingNack(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Asks a relay to probe `target` on the sender's behalf."""
+    """Asks a helper to probe `target` on the sender's behalf."""
 
     seq: U64
     target: Boot

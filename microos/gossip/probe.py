@@ -94,16 +94,16 @@ class PendingProbe(msgspec.Struct):
     purpose: ProbePurpose
     verdict_at: float
     asked: dict[BootId, None] = msgspec.field(default_factory=dict)
-    """Relays that were asked to probe the target."""
+    """The *helpers*: members that were asked to probe the target."""
     nacks: dict[BootId, None] = msgspec.field(default_factory=dict)
-    """Relays that responded with a nack."""
+    """Helpers that responded with a nack."""
     uses_udp: bool = True
     """False between a leaf and another node, where the link isn't just a fallback."""
     streamed: bool = False
     """Whether the target responded over TCP."""
 
 
-class RelayedProbe(msgspec.Struct):
+class IndirectProbe(msgspec.Struct):
     """An indirect probe that this node is making on behalf of another."""
 
     seq: int

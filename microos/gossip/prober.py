@@ -33,10 +33,10 @@ from microos.gossip.messages import (
     Route,
 )
 from microos.gossip.probe import (
+    IndirectProbe,
     PendingProbe,
     ProbePurpose,
     ProbeSchedule,
-    RelayedProbe,
     RoundTrips,
     ack_timeout,
     verdict_after,
@@ -44,9 +44,9 @@ from microos.gossip.probe import (
 from microos.gossip.state import GossipState, put_bounded
 
 UNHEALTHY_SCORE = 4
-"""The health score at which a member stops being used as a relay and stops verifying deaths."""
+"""The health score at which a member stops helping with indirect probes and verifying deaths."""
 
-RELAYS_MAX = 256
+INDIRECT_PROBES_MAX = 256
 
 LEAF_SILENCE = 1.5
 """Probe intervals without a message from a leaf after which its anchor probes it."""
@@ -88,7 +88,7 @@ class Prober:
         Entries are retained after the probe ends, so that late acks still provide RTT samples.
         """
         self.round_trips: dict[BootId, RoundTrips] = {}
-        self.relays: dict[int, RelayedProbe] = {}
+        self.indirect_probes: dict[int, IndirectProbe] = {}
         self.investigations: dict[NodeId, FailureEvidence] = {}
         self._has_warned = False
         """Whether the current UDP outage has been reported."""
@@ -216,7 +216,7 @@ class Prober:
         state, left = self._state, max(0.001, probe.verdict_at - now)
         target = state.table.entries[probe.node_id]
 
-        def can_relay(entry: MemberEntry) -> bool:
+        def can_help(entry: MemberEntry) -> bool:
             return (
                 entry.state is MemberState.ALIVE
                 and entry.score < UNHEALTHY_SCORE
@@ -224,7 +224,7 @@ class Prober:
                 and (target.is_leaf or self._is_in_reach(entry))
             )
 
-        relays = state.pick(state.settings.indirect_probes, can_relay)
+        helpers = state.pick(state.settings.indirect_probes, can_help)
         if target.is_leaf or state.me.is_leaf:
             # A leaf may be cut off from all of its anchors. Both ends therefore also ask the next
             # members in the ring, to which the leaf's request opens the links that they need.
@@ -232,11 +232,11 @@ class Prober:
             nearby = (
                 state.table.entries[n] for n in state.table.anchors(leaf.node_id, 2 * ANCHORS)
             )
-            relays += (entry for entry in nearby if can_relay(entry) and entry not in relays)
-        for relay in relays:
-            probe.asked[relay.boot] = None
+            helpers += (entry for entry in nearby if can_help(entry) and entry not in helpers)
+        for helper in helpers:
+            probe.asked[helper.boot] = None
             state.send(
-                relay,
+                helper,
                 PingReq(
                     probe.seq,
                     probe.boot,
@@ -275,11 +275,11 @@ class Prober:
         silent = [boot for boot in probe.asked if boot not in probe.nacks]
         self._state.awareness.change(len(silent) if probe.asked else 1)
         for boot in silent:
-            # This node may itself be partitioned. Probing the unresponsive relays quickly reveals
+            # This node may itself be partitioned. Probing the unresponsive helpers quickly reveals
             # which other members are unreachable.
-            relay = self._state.table.boots.get(boot)
-            if relay is not None and relay.state is MemberState.ALIVE:
-                self.probe(relay, ProbePurpose.VERIFY, now)
+            helper = self._state.table.boots.get(boot)
+            if helper is not None and helper.state is MemberState.ALIVE:
+                self.probe(helper, ProbePurpose.VERIFY, now)
         if entry is None or not entry.is_live or entry.boot != probe.boot:
             return
         if probe.purpose is ProbePurpose.CONFIRM and entry.state is MemberState.SUSPECT:
@@ -344,10 +344,11 @@ class Prober:
             if sender.boot not in self.round_trips:
                 put_bounded(self.round_trips, sender.boot, RoundTrips())
             self.round_trips[sender.boot].add(now - pinged[1])
-        if (relay := self.relays.get(ack.seq)) is not None and relay.target == sender.boot:
-            self._end_relay(ack.seq)
-            self._send_ack(relay.seq, relay.requester, now)
-        # Only accept an ack from the probe target or from one of the probe's relays.
+        indirect = self.indirect_probes.get(ack.seq)
+        if indirect is not None and indirect.target == sender.boot:
+            self._end_indirect_probe(ack.seq)
+            self._send_ack(indirect.seq, indirect.requester, now)
+        # Only accept an ack from the probe target or from one of the probe's helpers.
         if probe is None or (sender.boot != probe.boot and sender.boot not in probe.asked):
             return
         if sender.boot == probe.boot:
@@ -389,10 +390,10 @@ class Prober:
                 self.connection_refused(subject, now)
 
     def on_ping_req(self, request: PingReq, sender: GossipSender, now: float) -> None:
-        if len(self.relays) >= RELAYS_MAX:
+        if len(self.indirect_probes) >= INDIRECT_PROBES_MAX:
             return
         seq = self._state.next_seq()
-        self.relays[seq] = RelayedProbe(request.seq, sender.route, request.target)
+        self.indirect_probes[seq] = IndirectProbe(request.seq, sender.route, request.target)
         entry = self._state.table.boots.get(request.target)
         if entry is None or entry is self._state.me:
             self.ping(seq, Address(request.host, request.port), request.target, now)
@@ -400,15 +401,15 @@ class Prober:
             self.ping_member(seq, entry, now)
         allowed = min(request.allowed / 1000.0, 60.0)
         # Time out early, because the nack must arrive before the requester's probe expires.
-        self._state.timers.set(("relay", seq), now + 0.8 * allowed)
+        self._state.timers.set(("indirect", seq), now + 0.8 * allowed)
 
-    def on_relay(self, seq: int, now: float) -> None:
-        relay = self.relays.pop(seq)
-        self._state.out.send(relay.requester, PingNack(relay.seq, NackReason.SILENCE))
+    def on_indirect_timeout(self, seq: int, now: float) -> None:
+        indirect = self.indirect_probes.pop(seq)
+        self._state.out.send(indirect.requester, PingNack(indirect.seq, NackReason.SILENCE))
 
-    def _end_relay(self, seq: int) -> None:
-        del self.relays[seq]
-        self._state.timers.cancel(("relay", seq))
+    def _end_indirect_probe(self, seq: int) -> None:
+        del self.indirect_probes[seq]
+        self._state.timers.cancel(("indirect", seq))
 
     def _send_ack(self, seq: int, to: Route, now: float) -> None:
         digest = self._state.table.digest
@@ -449,8 +450,8 @@ class Prober:
     def discard_all(self) -> None:
         """Discard all direct and indirect probes, whose timeouts are invalid after a stall."""
         self._discard_probes()
-        for seq in list(self.relays):
-            self._end_relay(seq)
+        for seq in list(self.indirect_probes):
+            self._end_indirect_probe(seq)
 
     def _discard_probes(self) -> None:
         for seq in list(self.probes):
@@ -467,8 +468,8 @@ class Prober:
             assert entry.is_live
             assert entry.boot == probe.boot
             assert timers.due_at(("verdict", seq)) is not None
-        for seq in self.relays:
-            assert timers.due_at(("relay", seq)) is not None
+        for seq in self.indirect_probes:
+            assert timers.due_at(("indirect", seq)) is not None
         for node_id in self.investigations:
             assert table.entries[node_id].is_live
 

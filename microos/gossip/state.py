@@ -1,6 +1,6 @@
 """State shared by all parts of the gossip core.
 
-core ──▶ Prober          detects failures through probes, relays and refused connections
+core ──▶ Prober          detects failures through probes, indirect probes and refused connections
      ──▶ UpdateHandler   applies updates to the table and refutes accusations
      ──▶ StateExchange   compares and merges tables over links
      ──▶ RecordFetcher   transfers records that are too large for a packet

@@ -21,7 +21,7 @@ _SHUTDOWN_POLL_INTERVAL = 0.25
 """Seconds between the checks of whether the server is shutting down, while streams are open."""
 
 
-async def relay(
+async def push_to_websocket(
     websocket: WebSocket,
     subscription: MessageReader[Any],
     on_receive: Callable[[Any], Awaitable[object]] | None = None,
@@ -44,11 +44,11 @@ async def relay(
 
     Example:
         >>> from fastapi import FastAPI, WebSocket
-        >>> from microos.integrations.fastapi import relay
+        >>> from microos.integrations.fastapi import push_to_websocket
         >>> app = FastAPI()
         >>> @app.websocket("/prices")
         ... async def prices(websocket: WebSocket) -> None:
-        ...     await relay(websocket, microos.current_node().subscribe("price.*"))
+        ...     await push_to_websocket(websocket, microos.current_node().subscribe("price.*"))
     """
     async with subscription as messages:
         if websocket.application_state is WebSocketState.CONNECTING:
@@ -82,7 +82,7 @@ async def _send_all(websocket: WebSocket, messages: MessageReader[Any]) -> None:
             elif isinstance(value, str):
                 await websocket.send_text(value)
             else:
-                where = f"cannot relay a message on {message.topic!r}"
+                where = f"cannot push a message on {message.topic!r}"
                 await websocket.send_text(codec_of(Any, where).render(value, where).decode())
 
 

@@ -1,4 +1,4 @@
-"""The FastAPI integration: `install`, `relay`, and dependencies that provide the node."""
+"""The FastAPI integration: `install`, `push_to_websocket`, and dependencies for the node."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from microos._node.node import Node, current_node
 try:
     from fastapi import Depends
 
-    from microos.integrations.starlette import install, relay
+    from microos.integrations.starlette import install, push_to_websocket
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "fastapi")) from error
 
-__all__ = ["BlockingNodeDep", "NodeDep", "get_node", "install", "relay"]
+__all__ = ["BlockingNodeDep", "NodeDep", "get_node", "install", "push_to_websocket"]
 __dir__ = dir_of_exports(globals())
 
 

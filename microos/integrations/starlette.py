@@ -44,11 +44,11 @@ try:
     from starlette.routing import Router
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from microos.integrations._push import EventStreams, WatchedResponse, relay
+    from microos.integrations._push import EventStreams, WatchedResponse, push_to_websocket
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "http")) from error
 
-__all__ = ["install", "relay"]
+__all__ = ["install", "push_to_websocket"]
 __dir__ = dir_of_exports(globals())
 
 _PROBE_THREADS = 4

@@ -1,11 +1,11 @@
 """Buckets that the `kv.backend` and `kv.backends` settings assign to an external engine.
 
     trusted node       bucket ─▶ authorize ─────────────────────────────────▶ `EngineClient`
-    untrusted client   bucket ─▶ `RelayedEngine` ─▶ a member: authorize ─▶ its `EngineClient`
+    untrusted client   bucket ─▶ `GatewayEngineClient` ─▶ a member: authorize ─▶ its `EngineClient`
 
 An untrusted client never connects to an engine, because the credentials would let it bypass the
-policy. Its settings only tell it which buckets to relay. The platform's own buckets always stay in
-the cluster, so that monitoring keeps working while an engine is down.
+policy. Its settings only tell it which buckets are external. The platform's own buckets always stay
+in the cluster, so that monitoring keeps working while an engine is down.
 
 Updates are compare-and-set loops (`_cluster/combiner.py`), and watches poll.
 """
@@ -81,8 +81,8 @@ WATCH_BACKOFF = Backoff(0.005, 0.5)
 """The delays between a watch's polls. They start short, because `cached` watches its claims."""
 
 
-class RelayedFailure(msgspec.Struct, frozen=True, array_like=True):
-    """The error of one key in a relayed request."""
+class GatewayFailure(msgspec.Struct, frozen=True, array_like=True):
+    """The error of one key in a request through the gateway."""
 
     name: str
     message: str
@@ -91,7 +91,7 @@ class RelayedFailure(msgspec.Struct, frozen=True, array_like=True):
     """The key's version, if the error is a conflict."""
 
 
-RelayedResults = list[bytes | RelayedFailure | None]
+GatewayResults = list[bytes | GatewayFailure | None]
 
 
 class BucketEngines:
@@ -105,15 +105,15 @@ class BucketEngines:
         self.kernel = kernel
         self.driver = driver
         self._has_reported_near_cache = False
-        settings, relayed = kernel.settings.kv, RelayedEngine(kernel, self._serve)
+        settings, through_gateway = kernel.settings.kv, GatewayEngineClient(kernel, self._serve)
         items = [item.partition("=") for item in settings.backends]
         items.sort(key=lambda item: ("*" in item[0], -len(item[0].replace("*", ""))))
         routes = [(f"kv.backends[{pattern!r}]", pattern, url) for pattern, _, url in items]
-        self._routes: list[tuple[str, EngineClient | RelayedEngine | None]] = []
+        self._routes: list[tuple[str, EngineClient | GatewayEngineClient | None]] = []
         clients: dict[str, EngineClient] = {}
         for setting, pattern, url in [*routes, ("kv.backend", "*", settings.backend or "cluster")]:
-            engine_client: EngineClient | RelayedEngine | None = (
-                None if url == "cluster" else relayed
+            engine_client: EngineClient | GatewayEngineClient | None = (
+                None if url == "cluster" else through_gateway
             )
             if engine_client is not None and not kernel.local.is_untrusted:
                 if url == "member":
@@ -125,7 +125,7 @@ class BucketEngines:
                 kernel.engines.add(setting, url, engine_client.backend.probe)
             self._routes.append((pattern.replace("[", "[[]").replace("?", "[?]"), engine_client))
 
-    def engine_client_of(self, bucket: str) -> EngineClient | RelayedEngine | None:
+    def engine_client_of(self, bucket: str) -> EngineClient | GatewayEngineClient | None:
         """Return the client of the engine that stores a bucket, or None if the cluster does."""
         if isinstance(bucket, str) and not bucket.startswith(RESERVED_PREFIXES):
             for pattern, engine_client in self._routes:
@@ -166,7 +166,7 @@ class BucketEngines:
             problems: If given, skip each engine that fails, and append its error to this list. Each
                 engine then gets a share of `wait`, so that a hung one leaves time for the others.
         """
-        request = EngineScan("", False, b"", b"", limits.KV_ENGINE_RELAYED_PAGE)
+        request = EngineScan("", False, b"", b"", limits.KV_ENGINE_GATEWAY_PAGE)
         found: list[str] = []
         clients = dict.fromkeys(
             engine_client for _, engine_client in self._routes if engine_client is not None
@@ -184,7 +184,7 @@ class BucketEngines:
                 found += [name for name in names if self.engine_client_of(name) is engine_client]
         return [name for name in found if is_visible(self.kernel.access, name)]
 
-    async def _serve(self, request: EngineRequest, wait: float) -> RelayedResults:
+    async def _serve(self, request: EngineRequest, wait: float) -> GatewayResults:
         """Run an untrusted client's request. The client is the current actor."""
         try:
             if isinstance(request, EngineScan) and not request.bucket:
@@ -209,13 +209,13 @@ class BucketEngines:
                 raise
             # Raising would make the client retry on each member, as if this one had failed.
             results = [error] * (len(request.values) if isinstance(request, EngineWrite) else 1)
-        packed: RelayedResults = []
+        packed: GatewayResults = []
         size = 0
         for result in results:
             if isinstance(result, MicroosError):
                 found = cast(int, result.facts.get("version", 0)).to_bytes(VERSION_SIZE)
                 name = public_error_name(result)
-                packed.append(RelayedFailure(name, str(result), result.reason, found))
+                packed.append(GatewayFailure(name, str(result), result.reason, found))
             else:
                 packed.append(result)
                 if (size := size + len(result or b"")) > limits.KV_BULK_BYTES:
@@ -223,16 +223,16 @@ class BucketEngines:
         return packed
 
 
-class RelayedEngine:
+class GatewayEngineClient:
     """Stands in for every `EngineClient` on an untrusted client."""
 
     read_max = limits.KV_BATCH_MAX
-    page_max = limits.KV_ENGINE_RELAYED_PAGE
+    page_max = limits.KV_ENGINE_GATEWAY_PAGE
 
     def __init__(
-        self, kernel: Kernel, serve: Callable[[EngineRequest, float], Awaitable[RelayedResults]]
+        self, kernel: Kernel, serve: Callable[[EngineRequest, float], Awaitable[GatewayResults]]
     ) -> None:
-        operation: Any = partial(MemberOperation, kernel, response_type=RelayedResults)
+        operation: Any = partial(MemberOperation, kernel, response_type=GatewayResults)
         self._reads = operation("kv.engine.read", EngineRead, handler=serve, idempotent=True)
         # A scan may take longer than an attempt of an idempotent operation.
         self._others = operation("kv.engine.write", EngineWrite | EngineScan, handler=serve)
@@ -242,18 +242,18 @@ class RelayedEngine:
     ) -> list[BackendResult]:
         call = (self._reads if isinstance(request, EngineRead) else self._others).run(request, wait)
         try:
-            results: RelayedResults = await (call if path is None else path.scheduler.in_node(call))
+            results: GatewayResults = await (call if path is None else path.scheduler.in_node(call))
         except UncertainError as error:
             if isinstance(request, EngineWrite):
                 raise
             raise UnavailableError(f"the member didn't finish the scan: {error}") from error
         return [
-            _error_of(request, each) if isinstance(each, RelayedFailure) else each
+            _error_of(request, each) if isinstance(each, GatewayFailure) else each
             for each in results
         ]
 
 
-def _error_of(request: EngineRequest, failure: RelayedFailure) -> MicroosError:
+def _error_of(request: EngineRequest, failure: GatewayFailure) -> MicroosError:
     if isinstance(request, EngineWrite) and failure.name == ConflictError.__name__:
         return conflict(version_to_int(request.condition or b""), version_to_int(failure.found))
     return error_from_name(failure.name, failure.message, failure.reason)
@@ -274,7 +274,7 @@ class EngineBucket(Bucket[T]):
         self,
         options: BucketOptions,
         engines: BucketEngines,
-        engine_client: EngineClient | RelayedEngine,
+        engine_client: EngineClient | GatewayEngineClient,
         *,
         durable: bool,
         evict: bool,

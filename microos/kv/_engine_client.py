@@ -99,7 +99,7 @@ class EngineScan(_BucketRequest, frozen=True):
 
     prefix: _Prefix
     after: _Prefix
-    limit: Annotated[int, Meta(ge=1, le=limits.KV_ENGINE_RELAYED_PAGE)]
+    limit: Annotated[int, Meta(ge=1, le=limits.KV_ENGINE_GATEWAY_PAGE)]
 
 
 EngineRequest = EngineRead | EngineWrite | EngineScan
@@ -296,7 +296,7 @@ class EngineClient:
         for names in self.backend.scan(b""):
             if self._is_closed:
                 raise stopped_error()
-            if len(found) < limits.KV_ENGINE_RELAYED_PAGE:
+            if len(found) < limits.KV_ENGINE_GATEWAY_PAGE:
                 found.update(name.partition(b":")[0] for name in names)
         buckets = [unquote_to_bytes(name) for name in found]
         if (duration := time.monotonic() - started) > SLOW_LISTING:

@@ -21,10 +21,10 @@ from microos._base.clock import SystemClock
 from microos._base.codec import encode_in_order
 from microos._base.types import is_untrusted
 from microos._cluster.calls.broadcast import (
-    RELAY_MARGIN,
+    GATEWAY_MARGIN,
     ClusterQuery,
     calling_client,
-    relayed_timeout,
+    gateway_timeout,
 )
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.ask_member.failover import ask_member, is_denial
@@ -256,7 +256,7 @@ class MetricReporter:
                 GATHER,
                 encode_in_order(request),
                 timeout=inf,
-                attempt_timeout=2 * timeout + RELAY_MARGIN,
+                attempt_timeout=2 * timeout + GATEWAY_MARGIN,
                 is_final=is_denial,
             )
             return decode_cluster_report(response)
@@ -276,5 +276,5 @@ class MetricReporter:
         """Serve `GATHER`."""
         if is_untrusted(call.caller):
             self._query.authorize()
-        timeout = relayed_timeout(self._kernel, call) / 2
+        timeout = gateway_timeout(self._kernel, call) / 2
         return encode_in_order(await self.scrape(decode_request(call.body), timeout))

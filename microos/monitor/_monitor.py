@@ -13,7 +13,7 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, encode
-from microos._cluster.calls.broadcast import RELAY_MARGIN
+from microos._cluster.calls.broadcast import GATEWAY_MARGIN
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.ask_member.failover import ask_member
 from microos._cluster.kernel import Kernel
@@ -117,7 +117,7 @@ class Monitor(Handle):
         self._evaluator = evaluator
         kernel.telemetry.add_cluster_metrics("services", self._instance_counts)
         if not kernel.settings.client:
-            kernel.gateway.serve(FINDINGS, self._relay_findings)
+            kernel.gateway.serve(FINDINGS, self._serve_findings)
             kernel.telemetry.add_cluster_metrics("health", lambda _: evaluator.metrics())
 
     @any_thread
@@ -215,12 +215,12 @@ class Monitor(Handle):
             return await self._evaluator.findings(timeout, probe=probe)
         # An untrusted client holds only part of the cluster's state.
         response = await ask_member(
-            self._kernel, FINDINGS, encode(probe), 4 * timeout + RELAY_MARGIN
+            self._kernel, FINDINGS, encode(probe), 4 * timeout + GATEWAY_MARGIN
         )
         decode: Decoder[list[Finding]] = Decoder(list[Finding])
         return decode(response)
 
-    async def _relay_findings(self, call: IncomingCall) -> bytes:
+    async def _serve_findings(self, call: IncomingCall) -> bytes:
         # The result is shared with other callers, so the client doesn't get to choose the timeout.
         return encode(await self.findings(probe=_decode_flag(call.body)))
 

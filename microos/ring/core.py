@@ -29,6 +29,13 @@ from microos.errors import (
 )
 from microos.ring.anti_entropy import AntiEntropy
 from microos.ring.conditional_write import ConditionalWrite
+from microos.ring.coordination import (
+    CoordinateOperation,
+    CoordinatorDeduplicator,
+    CoordinatorLinks,
+    ForwardOperation,
+    coordinator_overloaded_error,
+)
 from microos.ring.entry import (
     CONDITIONAL,
     HEADER_SIZE,
@@ -62,13 +69,6 @@ from microos.ring.messages import (
 )
 from microos.ring.operation import RingOperation
 from microos.ring.put import PutOperation
-from microos.ring.relay import (
-    CoordinatorDeduplicator,
-    CoordinatorLinks,
-    ForwardOperation,
-    RelayOperation,
-    coordinator_overloaded_error,
-)
 from microos.ring.replica import Replica
 from microos.ring.reports import RingMemberView
 from microos.ring.ring import ReplicaOwner, Ring
@@ -247,8 +247,8 @@ class StoreCore:
         self._responses: list[tuple[int, CoordinateResponse | KeyChangesResponse]] = []
         self._handlers: dict[type, Callable[[Any, NodeId, float, int], AnyRingResponse | None]] = {
             CompareDigestsRequest: self._compare_digests,
-            CoordinateRequest: self._serve_relayed,
-            ForwardToCoordinator: self._serve_relayed,
+            CoordinateRequest: self._serve_coordination,
+            ForwardToCoordinator: self._serve_coordination,
             WatchKeysRequest: self._watch,
             PollKeysRequest: self._watch,
         }
@@ -363,7 +363,9 @@ class StoreCore:
         """
         flags |= CONDITIONAL | KEEPS_EXPIRY if keeps_expiry else CONDITIONAL
         entry = _entry(NO_VERSION, value, ttl_ms, flags=flags)
-        return self._relay(slot, name, entry, condition, deadline, now, is_update=is_update)
+        return self._send_to_coordinator(
+            slot, name, entry, condition, deadline, now, is_update=is_update
+        )
 
     def begin_update(self, slot: int, name: bytes, *, deadline: float, now: float) -> int:
         """Start a read that queues behind the key's conditional writes, and return its number.
@@ -371,11 +373,15 @@ class StoreCore:
         The write that completes the update takes priority over all other queued writes, provided
         that it arrives within `conditional_write.UPDATE_HOLD` seconds.
         """
-        return self._relay(slot, name, None, Version(0), deadline, now, is_update=True)
+        return self._send_to_coordinator(
+            slot, name, None, Version(0), deadline, now, is_update=True
+        )
 
     def end_update(self, slot: int, name: bytes, *, deadline: float, now: float) -> int:
         """Abandon an update without writing, so that other updates can proceed."""
-        return self._relay(slot, name, None, Version(0), deadline, now, is_update=False)
+        return self._send_to_coordinator(
+            slot, name, None, Version(0), deadline, now, is_update=False
+        )
 
     def increment(
         self, slot: int, name: bytes, increment: Increment, *, deadline: float, now: float
@@ -392,14 +398,14 @@ class StoreCore:
         slot, name, links = group.slot, group.name, self._coordinator_links
         if group.is_local:
             self.start(
-                RelayOperation(
+                CoordinateOperation(
                     self, number, slot, name, deadline, entry=None, increment=increment, links=links
                 )
             )
         else:
             self._enqueue(IncrementWrite(self, number, slot, name, deadline, increment=increment))
 
-    def _relay(
+    def _send_to_coordinator(
         self,
         slot: int,
         name: bytes,
@@ -412,7 +418,7 @@ class StoreCore:
     ) -> int:
         number = self._take_number(now)
         self.start(
-            RelayOperation(
+            CoordinateOperation(
                 self,
                 number,
                 slot,
@@ -570,7 +576,7 @@ class StoreCore:
             self.anti_entropy.pull_different(owner, response.different)
         return response
 
-    def _serve_relayed(
+    def _serve_coordination(
         self,
         request: CoordinateRequest | ForwardToCoordinator,
         sender: NodeId,
@@ -589,7 +595,7 @@ class StoreCore:
             return self._response_for(outcome)
         number = self._next_number()
         self._deduplicator.begin(request, number)
-        if len(self._handles) >= limits.KV_RELAYED_MAX:
+        if len(self._handles) >= limits.KV_COORDINATED_MAX:
             # Cache the rejection, so that a duplicate request can't succeed later.
             self._deduplicator.end(number, error := coordinator_overloaded_error())
             return self._response_for(error)
@@ -616,7 +622,7 @@ class StoreCore:
         self, forward: ForwardToCoordinator, now: float, handle: int
     ) -> CoordinateResponse | None:
         """Forward a request to a coordinator that its sender can't reach."""
-        if len(self._handles) >= limits.KV_RELAYED_MAX:
+        if len(self._handles) >= limits.KV_COORDINATED_MAX:
             return CoordinateResponse(ReplicaCode.REJECTED, self.ring.revision, self.stamp())
         request, number = forward.request, self._next_number()
         self._handles[number] = handle
@@ -882,23 +888,28 @@ class StoreCore:
         self.start(PutOperation(self, number, slot, name, deadline, entry=entry))
 
     def coordinate(
-        self, relay: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
+        self, operation: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
     ) -> None:
-        self._forget(relay)
+        self._forget(operation)
         self._coordinate(
-            relay.number,
-            relay.slot,
-            relay.name,
+            operation.number,
+            operation.slot,
+            operation.name,
             entry,
             condition,
-            relay.deadline,
+            operation.deadline,
             origin=self.me.node_id,
             is_update=is_update,
         )
 
-    def coordinate_increment(self, relay: RingOperation, increment: Increment) -> None:
-        self._forget(relay)
-        number, slot, name, deadline = relay.number, relay.slot, relay.name, relay.deadline
+    def coordinate_increment(self, operation: RingOperation, increment: Increment) -> None:
+        self._forget(operation)
+        number, slot, name, deadline = (
+            operation.number,
+            operation.slot,
+            operation.name,
+            operation.deadline,
+        )
         self._enqueue(IncrementWrite(self, number, slot, name, deadline, increment=increment))
 
     def complete(self, number: int, result: object) -> None:

@@ -1,7 +1,7 @@
 """The store core of an untrusted client, which has an owner coordinate every operation.
 
     get, put, scan ──────────── DelegateRequest ───▶ any owner of the key ──┬─▶ replicas
-    conditional write, incr ─── CoordinateRequest ─▶ the key's coordinator ─┘   (`relay.py`)
+    conditional write, incr ─── CoordinateRequest ─▶ the key's coordinator ─┘   (`coordination.py`)
 
 The owner authorizes each request (`kv/_gateway.py`) and runs it on its own core, so the client
 never talks to a replica, and never chooses a version or a ballot.
@@ -26,6 +26,7 @@ from microos._base import limits
 from microos._base.exceptions import error_from_name
 from microos._base.types import NodeId, Version
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.ring.coordination import RETRY_DELAY, CoordinatorLinks
 from microos.ring.core import SendRingRequest, StoreCore, StoreEffects
 from microos.ring.entry import version_to_int
 from microos.ring.get import UNDECIDED
@@ -43,7 +44,6 @@ from microos.ring.messages import (
     RingRequest,
 )
 from microos.ring.operation import RingOperation
-from microos.ring.relay import RETRY_DELAY, CoordinatorLinks
 from microos.ring.ring import SLOTS, ReplicaOwner
 from microos.ring.scan import ScanPage
 from microos.ring.transit import M, TransitClock

@@ -1,6 +1,6 @@
 """Atomic increments, which the key's coordinator executes without a round trip to the caller.
 
-    increments ─▶ combiner ─▶ relay ─▶ combiner ─▶ prepare ─▶ add ─▶ accept
+    increments ─▶ combiner ─▶ send ──▶ combiner ─▶ prepare ─▶ add ─▶ accept
                   origin               coordinator
 
 While an increment of a key is in flight, later ones wait and are then executed as a single

@@ -209,7 +209,7 @@ class CoordinateRequest(RingRequest, frozen=True, array_like=True, tag=11, gc=Fa
     completing write is placed at the front of the key's queue.
     """
     id: RequestId | None = None
-    """A unique ID that lets the coordinator deduplicate retries (`relay.py`)."""
+    """A unique ID that lets the coordinator deduplicate retries (`coordination.py`)."""
     increment: Increment | None = None
     """If set, the coordinator computes the entry itself, and ignores `entry` and `condition`."""
 

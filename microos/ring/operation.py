@@ -3,7 +3,7 @@
     put                fetch clocks ─▶ write once to all owners ─▶ W per replica set ─▶ version
     get                read from R owners ─▶ equal? ─▶ entry      if not, repair W owners first
     conditional write  prepare at W ─▶ check the condition ─▶ accept at W ─▶ version
-    relay              send a conditional write to the first owner
+    coordinate         send a conditional write to the first owner
 
 R and W are the read and write quorum sizes.
 
@@ -88,13 +88,13 @@ class RingOperationContext(Protocol):
     def spare_owners(self, slot: int) -> tuple[ReplicaOwner, ...]:
         """Return the other live owners that are only needed if one of the quorum fails."""
 
-    def coordinate_increment(self, relay: RingOperation, increment: Increment) -> None:
+    def coordinate_increment(self, operation: RingOperation, increment: Increment) -> None:
         """Like `coordinate`, but for an increment."""
 
     def coordinate(
-        self, relay: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
+        self, operation: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
     ) -> None:
-        """Take over `relay` and coordinate it locally, because this node is the first owner."""
+        """Take over `operation` and coordinate it locally, because this node is the first owner."""
 
 
 class RingOperation(msgspec.Struct, eq=False):

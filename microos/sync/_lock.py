@@ -838,7 +838,7 @@ class Lock(Handle):
         """Retry a release until it commits. If the session is lost, continue in the background.
 
         A node with a full or unresponsive disk can't apply committed entries, so retries request
-        the result directly from the leader. A member that is partitioned from the leader relays the
+        the result directly from the leader. A member that is partitioned from the leader sends the
         command through another member.
 
         Returns:

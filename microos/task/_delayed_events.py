@@ -137,7 +137,7 @@ class DelayedEventPublisher:
         records = [decode_record(event.payload) for _, event in events]
         topics = list(dict.fromkeys(record.topic for record in records))
         try:
-            await self._writer.append(topics[0], records, TIMEOUT, is_relayed=True)
+            await self._writer.append(topics[0], records, TIMEOUT, is_republished=True)
             return events
         except (RejectedError, OverloadedError) as error:
             self._warn(error)

@@ -23,11 +23,11 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._cluster.calls.broadcast import (
-    RELAY_MARGIN,
+    GATEWAY_MARGIN,
     ClusterQuery,
     call_all,
     calling_client,
-    relayed_timeout,
+    gateway_timeout,
 )
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
@@ -254,7 +254,9 @@ class Traces(Handle):
         _check_id(id)
         self._spans_query.authorize()
         if self._kernel.local.is_untrusted:
-            response = await ask_member(self._kernel, READ, encode(id), 2 * timeout + RELAY_MARGIN)
+            response = await ask_member(
+                self._kernel, READ, encode(id), 2 * timeout + GATEWAY_MARGIN
+            )
             return _decode_trace(response)
         with self._recorder.span(INTERNAL, "read"):
             spans, missing = await self._collect([id], timeout)
@@ -344,7 +346,7 @@ class Traces(Handle):
         self._kernel.access.require_scope("trace.delete", ADMIN)
         if self._kernel.local.is_untrusted:
             await ask_member(
-                self._kernel, DELETE, encode(id), 2 * timeout + RELAY_MARGIN, writes=True
+                self._kernel, DELETE, encode(id), 2 * timeout + GATEWAY_MARGIN, writes=True
             )
             return
         await call_all(self._kernel, FORGET, encode(id), None, timeout)
@@ -382,11 +384,11 @@ class Traces(Handle):
     # Untrusted clients.
 
     async def _read_for_client(self, call: IncomingCall) -> bytes:
-        timeout = relayed_timeout(self._kernel, call) / 2
+        timeout = gateway_timeout(self._kernel, call) / 2
         return encode(await self.read(_decode_id(call.body), timeout=timeout))
 
     async def _delete_for_client(self, call: IncomingCall) -> bytes:
-        await self.delete(_decode_id(call.body), timeout=relayed_timeout(self._kernel, call) / 2)
+        await self.delete(_decode_id(call.body), timeout=gateway_timeout(self._kernel, call) / 2)
         return b""
 
     async def _store_for_client(self, call: IncomingCall) -> bytes:

@@ -108,7 +108,7 @@ def test_a_lock_request_that_arrives_after_its_cancellation_is_undone(
     run_cluster(scenario, 1)
 
 
-def test_a_relayed_revocation_without_a_response_is_uncertain(
+def test_a_forwarded_revocation_without_a_response_is_uncertain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(cluster: Cluster) -> None:

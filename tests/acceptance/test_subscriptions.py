@@ -30,7 +30,7 @@ from microos.event._interest import (
     SubscriptionDirectory,
     _SubscriptionBacklog,
 )
-from microos.event._transient import RECIPIENTS_MAX, RELAY_ENDPOINT, MessageEnvelope
+from microos.event._transient import FORWARD_ENDPOINT, RECIPIENTS_MAX, MessageEnvelope
 from microos.gossip.members import MemberState
 from microos.log._recent import recent
 from microos.service import Service
@@ -288,7 +288,7 @@ def test_an_untrusted_client_cannot_multiply_a_message() -> None:
             deadline = client._kernel.runtime.clock.now() + 5.0
             with pytest.raises(MicroosError, match="names too many subscriptions, or one twice"):
                 await client._kernel.calls.attempt(
-                    member._kernel.node_id, RELAY_ENDPOINT, body, deadline
+                    member._kernel.node_id, FORWARD_ENDPOINT, body, deadline
                 )
 
     run_cluster(scenario, 2, first=0, settings=SETTINGS)

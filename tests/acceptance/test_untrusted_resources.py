@@ -26,7 +26,7 @@ from microos.event._delivery import DeadLetter
 from microos.event._group_state_machine import DeleteGroup, GroupStateMachine, JoinGroup
 from microos.event._record import EventRecord
 from microos.event._state_machine import EventStateMachine, PausePublishing, PublishEvents
-from microos.event._transient import RELAY_ENDPOINT, MessageEnvelope
+from microos.event._transient import FORWARD_ENDPOINT, MessageEnvelope
 from microos.service import Service
 from microos.sync._messages import AcquireLock
 from microos.sync._state_machine import LockStateMachine
@@ -430,7 +430,7 @@ def test_messages_reach_and_leave_clients_only_where_the_rules_allow() -> None:
             for topic in ("order.placed", "microos.member.died", "chat"):
                 body = encode((orders.id, [MessageEnvelope(topic, "orders.receive", 7)]))  # type: ignore[arg-type]
                 deadline = kernel.runtime.clock.now() + 5.0
-                await kernel.calls.attempt(member._kernel.node_id, RELAY_ENDPOINT, body, deadline)
+                await kernel.calls.attempt(member._kernel.node_id, FORWARD_ENDPOINT, body, deadline)
             await intruder.publish("chat", "hello")
             assert (await anext(seen)).value == "hello"
             assert not handled["orders"]

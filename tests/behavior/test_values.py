@@ -45,7 +45,7 @@ async def test_validators_and_serializers_never_run_in_a_node_thread(
         return item
 
     @shop.rpc
-    async def relay(items: AsyncIterator[Item]) -> AsyncIterator[Item]:
+    async def echo_stream(items: AsyncIterator[Item]) -> AsyncIterator[Item]:
         async for each in items:
             yield each
 
@@ -70,7 +70,7 @@ async def test_validators_and_serializers_never_run_in_a_node_thread(
     threads.clear()
 
     assert await node.call(echo, item) == item
-    assert [each async for each in node.call(relay, one_item())] == [item]
+    assert [each async for each in node.call(echo_stream, one_item())] == [item]
     await bucket.put("a", item)
     await bucket.put_many({"b": item})
     await bucket.update("a", lambda old: old, initial=item)

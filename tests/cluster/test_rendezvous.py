@@ -1,10 +1,10 @@
-"""A tunnel never delivers a corrupted stream, whatever its relay loses or repeats."""
+"""A tunnel never delivers a corrupted stream, whatever its mediator loses or repeats."""
 
 import pytest
 import trio
 
 from microos._base.types import Address, NodeId
-from microos._cluster.rendezvous import WINDOW, RelayFrame, RelayKind, Tunnel
+from microos._cluster.rendezvous import WINDOW, RendezvousFrame, RendezvousKind, Tunnel
 
 
 @pytest.mark.parametrize(
@@ -14,8 +14,8 @@ from microos._cluster.rendezvous import WINDOW, RelayFrame, RelayKind, Tunnel
 )
 async def test_a_tunnel_is_reset_by_an_unexpected_frame(offset: int, data: bytes) -> None:
     tunnel = Tunnel(Address("10.0.0.1", 7946), send=lambda *_: True, forget=lambda: None)
-    tunnel.receive(RelayFrame(RelayKind.DATA, NodeId("peer"), 1, 0, b"first"))
-    tunnel.receive(RelayFrame(RelayKind.DATA, NodeId("peer"), 1, offset, data))
+    tunnel.receive(RendezvousFrame(RendezvousKind.DATA, NodeId("peer"), 1, 0, b"first"))
+    tunnel.receive(RendezvousFrame(RendezvousKind.DATA, NodeId("peer"), 1, offset, data))
 
     assert await tunnel.receive_some(2 * WINDOW) == b"first"
     with pytest.raises(trio.BrokenResourceError):

@@ -25,7 +25,7 @@ from microos.errors import ConflictError, RejectedError, UnavailableError
 from microos.settings import Settings
 from tests.acceptance.test_databases import known
 from tests.behavior.app import SETTINGS
-from tests.db.relay import Relay
+from tests.db.tcp_proxy import TcpProxy
 from tests.proc.processes import eventually
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -64,8 +64,8 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
     kind: str, request: pytest.FixtureRequest, backends: list[DatabaseBackend]
 ) -> None:
     server = request.getfixturevalue(kind)
-    relay = Relay(urlsplit(server).port or 0)
-    url = f"{kind}://shop:{{db.shop.password}}@127.0.0.1:{relay.port}/shop"
+    proxy = TcpProxy(urlsplit(server).port or 0)
+    url = f"{kind}://shop:{{db.shop.password}}@127.0.0.1:{proxy.port}/shop"
     errors: list[str] = []
 
     def administer(*statements: str) -> None:
@@ -104,18 +104,18 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
         await node.config.set("db.shop.password", "second/pw", secret=True)
         await cluster.sleep(10.0)
         login = b"shop\0second/pw" if kind == "cassandra" else b64encode(b"shop:second/pw")
-        assert login in relay.sent
+        assert login in proxy.sent
         cluster.crash(0)
         for _ in range(10):
             assert await orders.read("o") is not None
         await known(cluster, "shop", 1)
         await orders.put("o", Order(1))
 
-        relay.stop()
+        proxy.stop()
         with pytest.raises(UnavailableError, match="database 'shop'") as raised:
             await orders.read("o")
         errors.append(str(raised.value))
-        relay.start()
+        proxy.start()
         eventually(is_responding, "the driver has connected again")
         await known(cluster, "shop", 1)
         assert [record.value for record in await orders.search(total=1)] == [Order(1)]
@@ -126,7 +126,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
     try:
         run_cluster(scenario, 3, seed=1, settings=Settings.local(secret=format_key(bytes(32))))
     finally:
-        relay.stop()
+        proxy.stop()
 
 
 def test_a_write_that_the_engine_repeats_does_not_conflict_with_itself(

@@ -217,7 +217,7 @@ def test_ack_from_an_unrelated_process_does_not_end_a_probe() -> None:
     assert state(node, "a").state is MemberState.SUSPECT
 
 
-def test_ack_from_a_relay_ends_a_probe() -> None:
+def test_ack_from_a_helper_ends_a_probe() -> None:
     node = core_with("a", "b")
     ping, now = probe_of(node, "a", 4.0)
     asked = [
@@ -231,7 +231,7 @@ def test_ack_from_a_relay_ends_a_probe() -> None:
     assert state(node, "a").state is MemberState.ALIVE
 
 
-def test_relay_probes_the_target_and_forwards_its_ack() -> None:
+def test_helper_probes_the_target_and_forwards_its_ack() -> None:
     node = core_with("a", "b")
 
     node.receive(PingReq(77, BootId(ord("b")), "10.0.0.2", ord("b"), 500), sender("a"), 0.02)
@@ -241,7 +241,7 @@ def test_relay_probes_the_target_and_forwards_its_ack() -> None:
     assert [m.seq for m in sent_messages(node.take(), to="a") if isinstance(m, PingAck)] == [77]
 
 
-def test_relay_sends_a_nack_in_time_if_the_target_is_silent() -> None:
+def test_helper_sends_a_nack_in_time_if_the_target_is_silent() -> None:
     node = core_with("a", "b")
 
     node.receive(PingReq(77, BootId(ord("b")), "10.0.0.2", ord("b"), 500), sender("a"), 0.02)

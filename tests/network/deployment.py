@@ -166,7 +166,7 @@ class Deployment:
         eventually(lambda: server.name in self.caller.ask("instances"), "the server is discovered")
         # Failed calls are still reported for a minute after the network has been repaired.
         self._expected_checks = ("error_rate", "no_instance", "open_circuit")
-        # The call can still succeed, over a link that the server has opened through a relay.
+        # The call can still succeed, over a link that the server has opened through a tunnel.
         with suppress(UnavailableError):
             self.caller.ask("call", server.name, SIZE)
         self.check_diagnosis(self.caller.name, server.name, server.address, cause)

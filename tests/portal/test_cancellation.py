@@ -126,7 +126,7 @@ OPERATIONS: dict[str, Callable[[microos.Node], Awaitable[object]]] = {
     "set": lambda node: node.config.set("limits", 1),
     "update": update,
     "call with streams": stream,
-    "relayed stream": partial(stream, handler=prices_in_thread),
+    "bridged stream": partial(stream, handler=prices_in_thread),
     "lock": lock,
     "watch": watch,
 }

@@ -101,7 +101,7 @@ def test_a_stream_on_a_data_connection_finishes_while_its_server_drains() -> Non
     asyncio.run(main())
 
 
-def test_a_relayed_stream_crosses_threads_in_batches(crossings: list[object]) -> None:
+def test_a_bridged_stream_crosses_threads_in_batches(crossings: list[object]) -> None:
     async def main() -> None:
         async with aio.open(threaded, settings=LOCAL) as node:
             stub = microos.remote("threaded.echo_in_thread", yields=int)

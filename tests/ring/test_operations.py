@@ -513,7 +513,7 @@ def test_cancelling_the_first_in_the_queue_starts_the_next() -> None:
     assert harness.core.in_flight == 0
 
 
-def test_other_nodes_relay_to_the_first_owner_and_return_its_response() -> None:
+def test_other_nodes_forward_to_the_first_owner_and_return_its_response() -> None:
     harness = Harness(me="b")
     number = harness.write_if(left=500)
     [ask] = harness.asks
@@ -537,7 +537,7 @@ def test_other_nodes_relay_to_the_first_owner_and_return_its_response() -> None:
     )
 
 
-def test_relay_asks_the_next_owner_if_the_first_was_not_reached() -> None:
+def test_origin_asks_the_next_owner_if_the_first_was_not_reached() -> None:
     harness = Harness(me="b")
     number = harness.write_if()
     third = next(o.node_id for o in harness.order(harness.slot) if o.node_id not in ("a", "b"))
@@ -558,7 +558,7 @@ def test_relay_asks_the_next_owner_if_the_first_was_not_reached() -> None:
         assert isinstance(harness.take(third).request, CoordinateRequest)
 
 
-def test_relay_is_uncertain_if_the_first_owner_dies_after_the_request() -> None:
+def test_write_is_uncertain_if_the_first_owner_dies_after_the_request() -> None:
     harness = Harness(me="b")
     number = harness.write_if()
     harness.up("bc")
@@ -594,7 +594,7 @@ def test_conditional_write_for_another_node_is_answered_by_its_handle() -> None:
 
 
 def test_conditional_writes_for_other_nodes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "KV_RELAYED_MAX", 0)
+    monkeypatch.setattr(limits, "KV_COORDINATED_MAX", 0)
     harness = Harness()
     request = CoordinateRequest(
         1,
@@ -771,7 +771,7 @@ def test_write_queued_until_its_deadline_is_overloaded() -> None:
     assert isinstance(harness.done[second], OverloadedError)
 
 
-def test_relayed_read_is_retried_and_never_uncertain() -> None:
+def test_forwarded_read_is_retried_and_never_uncertain() -> None:
     harness = Harness(me="b")
     number = harness.begin_update()
     harness.silent("a", sent=True)

@@ -31,7 +31,7 @@ MESSAGES: dict[str, Build] = {
     "batch": lambda stamp, entry: MultiWriteRequest(1, 1, stamp, ((0, b"b\0k", entry),)),
     "conditional": lambda stamp, entry: PaxosAccept(1, 1, stamp, 0, b"b\0k", entry),
     "read": lambda stamp, entry: ReplicaResponse(0, 1, stamp, entry),
-    "relayed_read": lambda stamp, entry: CoordinateResponse(0, 1, stamp, entry=entry),
+    "forwarded_read": lambda stamp, entry: CoordinateResponse(0, 1, stamp, entry=entry),
     "batch_read": lambda stamp, entry: MultiReadResponse(0, 1, stamp, (), (None, entry)),
     "transfer": lambda stamp, entry: FetchKeysResponse(0, 1, stamp, ((b"b\0k", entry),)),
 }

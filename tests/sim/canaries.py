@@ -248,7 +248,7 @@ CANARIES = (
     Canary(
         name="never-forwards-a-conditional-write",
         breaks="`incr` fails for the keys whose coordinator a client can't reach.",
-        module="microos.ring.relay",
+        module="microos.ring.coordination",
         text="FORWARDERS = 2",
         replacement="FORWARDERS = 0",
         scenario="broken_link",

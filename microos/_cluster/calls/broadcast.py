@@ -29,10 +29,12 @@ from microos.rpc.messages import COMMAND, HandlerResponse
 
 T = TypeVar("T")
 
-RELAY_MARGIN = 1.0
+GATEWAY_MARGIN = 1.0
 """Seconds that an untrusted client allows a member on top of the timeout for the other nodes."""
 
-_decode_relayed: Decoder[tuple[bytes, list[str] | None]] = Decoder(tuple[bytes, list[str] | None])
+_decode_client_request: Decoder[tuple[bytes, list[str] | None]] = Decoder(
+    tuple[bytes, list[str] | None]
+)
 
 
 class ClusterQuery(Generic[T]):
@@ -68,7 +70,7 @@ class ClusterQuery(Generic[T]):
         self._redact = redact
         kernel.calls.serve(endpoint, self._serve, while_draining=while_draining)
         if not kernel.settings.client:
-            kernel.gateway.serve(endpoint, self._relay)
+            kernel.gateway.serve(endpoint, self._serve_client)
 
     def authorize(self) -> None:
         """Raise `UnauthorizedError` unless the current actor may run the query."""
@@ -82,7 +84,7 @@ class ClusterQuery(Generic[T]):
         if not self._kernel.local.is_untrusted:
             return await self.collect(body, timeout, nodes=nodes)
         request = encode((body, None if nodes is None else sorted(nodes)))
-        response = await ask_member(self._kernel, self._endpoint, request, timeout + RELAY_MARGIN)
+        response = await ask_member(self._kernel, self._endpoint, request, timeout + GATEWAY_MARGIN)
         decode: Decoder[Any] = Decoder(tuple[dict[str, self._of], tuple[str, ...]])  # type: ignore[name-defined]
         responses, missing = decode(response)
         return responses, missing
@@ -118,10 +120,10 @@ class ClusterQuery(Generic[T]):
                 self.authorize()
         return await self._handler(call)
 
-    async def _relay(self, call: IncomingCall) -> bytes:
+    async def _serve_client(self, call: IncomingCall) -> bytes:
         self.authorize()
-        body, nodes = _decode_relayed(call.body)
-        timeout = relayed_timeout(self._kernel, call)
+        body, nodes = _decode_client_request(call.body)
+        timeout = gateway_timeout(self._kernel, call)
         targets = None if nodes is None else frozenset(nodes)
         return encode_in_order(await self.collect(self._redact(body), timeout, nodes=targets))
 
@@ -134,13 +136,13 @@ def calling_client(kernel: Kernel, call: IncomingCall) -> GossipMember:
     raise UnavailableError("this member doesn't know the client yet; retry shortly")
 
 
-def relayed_timeout(kernel: Kernel, call: IncomingCall) -> float:
+def gateway_timeout(kernel: Kernel, call: IncomingCall) -> float:
     """Return the seconds for which a client's request may wait for other nodes.
 
-    The client has added `RELAY_MARGIN` to its timeout, which leaves time for the response.
+    The client has added `GATEWAY_MARGIN` to its timeout, which leaves time for the response.
     """
     left = call.deadline - kernel.runtime.clock.now()
-    return max(left - RELAY_MARGIN, left / 4)
+    return max(left - GATEWAY_MARGIN, left / 4)
 
 
 async def call_all(

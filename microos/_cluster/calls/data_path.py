@@ -1,11 +1,12 @@
 """The RPC driver of a data path, which prefers its own connections to the node's links.
 
     post ─┬─▶ data connection, if there is one ──────────────────▶ peer
-          └─▶ relay: the node's thread ─▶ link ──────────────────▶ peer
-                                  └ on the first response, dial a data connection
+          └─▶ the node's thread ─▶ link ─────────────────────────▶ peer
+                           └ on the first response, dial a data connection
 
-Relaying means that no call ever waits for a data connection or fails for lack of one. It also
-covers requests to this node's own replicas and `def` handlers, which need the node's thread anyway.
+Thanks to the second route, no call ever waits for a data connection or fails for lack of one. It
+also covers requests to this node's own replicas and `def` handlers, which need the node's thread
+anyway.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from microos._cluster.calls.outgoing import CallerStreams, Outcome
 from microos._cluster.calls.peer import CallPeer
 from microos._cluster.calls.store_channel import STORE
 from microos._cluster.calls.store_connection import RequestCallback, RequestOutcome
-from microos._cluster.calls.stream_relay import StreamRelay
+from microos._cluster.calls.stream_bridge import StreamBridge
 from microos._cluster.local_node import LocalNode
 from microos._cluster.tasks import NodeTasks
 from microos._execution.scheduler import Scheduler, TrioScheduler
@@ -42,7 +43,7 @@ DIAL_INTERVAL = 1.0
 """Minimum seconds between a successful dial and the next one to the same node."""
 
 DIAL_BACKOFF = 10.0
-"""Seconds for which calls to a node are relayed after a failed dial."""
+"""Seconds for which calls to a node are made in the node's thread after a failed dial."""
 
 
 class PeerConnections(msgspec.Struct):
@@ -54,7 +55,7 @@ class PeerConnections(msgspec.Struct):
     to_node: CallPeer | None = None
 
 
-class RelayedCall:
+class NodeThreadCall:
     """A call that the node's thread makes on behalf of a data path."""
 
     cancel: Callable[[], None] = staticmethod(do_nothing)
@@ -87,14 +88,14 @@ class PathCallDriver(CallDriver):
         self._alarm: TimerAlarm = TimerAlarm(
             scheduler, lambda: self._next, self._wake, scheduler.catch_up_max
         )
-        self._attempt_streaming = self._stream_or_relay
+        self._attempt_streaming = self._stream_here_or_in_node
         self._arriving = node._arriving  # The limit applies to the whole node.
         self._node = node
         self._links = links
         self._spawn = spawn
         self._connections: dict[NodeId, PeerConnections] = {}
-        self._relayed: dict[RelayedCall, Callable[[Outcome], None]] = {}
-        self._relayed_store_requests = 0
+        self._calls_in_node: dict[NodeThreadCall, Callable[[Outcome], None]] = {}
+        self._store_requests_in_node = 0
         self._dial_at: dict[tuple[NodeId, bool], float] = {}
         """When a node may next be dialed for internal (True) or application endpoints.
 
@@ -115,7 +116,7 @@ class PathCallDriver(CallDriver):
             return None
         return peer
 
-    def _relay(
+    def _post_in_node(
         self,
         node_id: NodeId,
         endpoint: str,
@@ -127,28 +128,28 @@ class PathCallDriver(CallDriver):
         if self._is_closed:
             done(_not_sent_error())
             return do_nothing
-        call, scheduler = RelayedCall(), self.scheduler
-        self._relayed[call] = done
+        call, scheduler = NodeThreadCall(), self.scheduler
+        self._calls_in_node[call] = done
 
         def start() -> None:
             call.cancel = self._node.post(node_id, endpoint, body, deadline, ended, **options)
 
         def ended(outcome: Outcome) -> None:
-            scheduler.call_threadsafe(lambda: self._relayed.pop(call, do_nothing)(outcome))
+            scheduler.call_threadsafe(lambda: self._calls_in_node.pop(call, do_nothing)(outcome))
             self._dial_soon(node_id, endpoint)
 
         def cancel() -> None:
-            if self._relayed.pop(call, None) is not None:
+            if self._calls_in_node.pop(call, None) is not None:
                 scheduler.call_in_node(lambda: call.cancel())
 
         scheduler.call_in_node(start)
         return cancel
 
-    def relay_store_request(self, send: SendRingRequest, done: RequestCallback) -> None:
+    def send_store_request_in_node(self, send: SendRingRequest, done: RequestCallback) -> None:
         if self._is_closed:
             done(RingRequestFailed(send.token, sent=False))
             return
-        self._relayed_store_requests += 1
+        self._store_requests_in_node += 1
         self.scheduler.call_in_node(partial(self._send_in_node, send, done))
 
     def _send_in_node(self, send: SendRingRequest, done: RequestCallback) -> None:
@@ -159,11 +160,11 @@ class PathCallDriver(CallDriver):
         self._node.store.send([send], ended)
 
     def _store_request_ended(self, done: RequestCallback, outcome: RequestOutcome) -> None:
-        self._relayed_store_requests -= 1
+        self._store_requests_in_node -= 1
         if not self._is_closed:  # Otherwise, the path's operations have already failed.
             done(outcome)
 
-    async def _stream_or_relay(
+    async def _stream_here_or_in_node(
         self, streams: CallerStreams, node_id: NodeId, endpoint: str, *call: Any, **options: Any
     ) -> ResponseFrame:
         peer = self.peer_for(node_id, endpoint)
@@ -173,19 +174,19 @@ class PathCallDriver(CallDriver):
             )
         if self._is_closed:
             raise _not_sent_error()
-        relay = StreamRelay(self.scheduler, streams)
+        bridge = StreamBridge(self.scheduler, streams)
         options["metadata"] = options["metadata"] and dict(options["metadata"])
 
         async def attempt() -> ResponseFrame:
             self._dial_soon(node_id, endpoint)  # Don't make later calls wait for this one to end.
             try:
                 return await self._node._attempt_streaming(
-                    relay.streams, node_id, endpoint, *call, **options
+                    bridge.streams, node_id, endpoint, *call, **options
                 )
             finally:
                 self._dial_soon(node_id, endpoint)
 
-        with closing(relay):
+        with closing(bridge):
             return await self.scheduler.in_node(attempt())
 
     def _dial_soon(self, node_id: NodeId, endpoint: str) -> None:
@@ -226,7 +227,7 @@ class PathCallDriver(CallDriver):
     @property
     def has_outgoing_calls(self) -> bool:
         """Whether any call is in flight. Thread-safe."""
-        if self._relayed or self._relayed_store_requests:
+        if self._calls_in_node or self._store_requests_in_node:
             return True
         return any(peer.awaits_responses() for peer in self._all_peers())
 
@@ -257,8 +258,8 @@ class PathCallDriver(CallDriver):
             if peer.data is not None:
                 peer.data.close()
             self._fail_all(peer)
-        while self._relayed:
-            call, done = self._relayed.popitem()
+        while self._calls_in_node:
+            call, done = self._calls_in_node.popitem()
             self.scheduler.call_in_node(partial(_cancel, call))
             done(node_stopped_error())
 
@@ -324,7 +325,7 @@ async def run_simulated_path(path: DataPath, scheduler: TrioScheduler) -> None:
             path.close()
 
 
-def _cancel(call: RelayedCall) -> None:
+def _cancel(call: NodeThreadCall) -> None:
     call.cancel()
 
 

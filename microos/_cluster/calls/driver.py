@@ -241,7 +241,7 @@ class CallDriver:
             # Another untrusted client could replay the token.
             token = "" if is_untrusted(node_id) else self.request_token()
         if peer is None:
-            return self._relay(
+            return self._post_in_node(
                 node_id,
                 endpoint,
                 body,
@@ -287,17 +287,17 @@ class CallDriver:
         return cancel
 
     def peer_for(self, node_id: NodeId, endpoint: str) -> CallPeer | None:
-        """Return the connection for a call, or None to pass the call to `_relay`."""
+        """Return the connection for a call, or None to pass the call to `_post_in_node`."""
         peer = self._peers.get(node_id)
         if peer is None:
             peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._arriving)
         return peer
 
-    _relay: Callable[..., Callable[[], None]]
+    _post_in_node: Callable[..., Callable[[], None]]
     """Like `post`, but through another driver. Subclasses define it along with `peer_for`."""
 
-    def relay_store_request(self, send: SendRingRequest, done: RequestCallback) -> None:
-        """Like `_relay`, but for `StoreChannel.send`."""
+    def send_store_request_in_node(self, send: SendRingRequest, done: RequestCallback) -> None:
+        """Like `_post_in_node`, but for `StoreChannel.send`."""
         raise NotImplementedError
 
     def attempt(

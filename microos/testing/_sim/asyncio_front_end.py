@@ -105,9 +105,9 @@ class SimulatedFrontEnd(AsyncioFrontEnd):
         return proxy
 
     def _for_node(self, value: Any) -> Any:
-        return self._relay(aiter(value)) if isinstance(value, AsyncIterable) else value
+        return self._bridge(aiter(value)) if isinstance(value, AsyncIterable) else value
 
-    async def _relay(self, items: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    async def _bridge(self, items: AsyncIterator[Any]) -> AsyncIterator[Any]:
         """Let the node read a request stream whose items are produced by asyncio code."""
         end = object()
         read = self.adapt(partial(anext, items, end))

@@ -34,7 +34,7 @@ A session that holds leases is renewed only if the application's event loop has 
 responsive. To the cluster, a hung event loop therefore looks like a suspended process.
 
 Keep-alives are sent directly to the leader. If the previous keep-alive wasn't acknowledged, or no
-leader is known, a second copy is relayed through another member, so that a single broken link
+leader is known, a second copy is sent through another member, so that a single broken link
 doesn't cause a lease to expire. The route has no effect on safety, because the node measures the
 TTL from the moment it sent the keep-alive. Every keep-alive also probes its link, so that a
 silently dropped connection is replaced while most of the lease remains (`_net/resumption.py`).
@@ -84,7 +84,7 @@ SUBMIT = "microos.submit"
 """The leader's endpoint that commits a command for a node whose disk is full or stalled."""
 
 FORWARDER_BACKOFF = 30.0
-"""Seconds for which a member is avoided after it fails to relay a keep-alive."""
+"""Seconds for which a member is avoided after it fails to forward a keep-alive."""
 
 EXACT_TTLS = 16
 TTL_STEP = 1.25
@@ -122,7 +122,7 @@ class SessionManager:
         self._leader_is_silent = False
         """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
         self._forwarder: NodeId | None = None
-        """The member that relays keep-alives. It is replaced if a keep-alive isn't acknowledged."""
+        """The member that forwards keep-alives. It is replaced if one isn't acknowledged."""
         self._forwarders = MemberChooser(
             self._clock, runtime.random("forwarders"), FORWARDER_BACKOFF
         )
@@ -379,7 +379,7 @@ class SessionManager:
             self._send_keep_alive(leader, ids)
 
     def _choose_forwarder(self) -> NodeId | None:
-        """Return the last member to relay a keep-alive successfully, or choose a new one."""
+        """Return the last member to forward a keep-alive successfully, or choose a new one."""
         members = [
             node_id for node_id in self._members.with_log() if node_id != self._consensus.leader
         ]

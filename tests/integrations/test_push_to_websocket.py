@@ -1,4 +1,4 @@
-"""`relay`, with a client that the test controls through ASGI messages."""
+"""`push_to_websocket`, with a client that the test controls through ASGI messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from starlette.websockets import WebSocket
 
 from microos import Node
 from microos._base import limits
-from microos.integrations.starlette import relay
+from microos.integrations.starlette import push_to_websocket
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -40,7 +40,7 @@ class Client:
     ) -> None:
         async def serve() -> None:
             try:
-                await relay(self._websocket, node.subscribe("feed"), on_receive)
+                await push_to_websocket(self._websocket, node.subscribe("feed"), on_receive)
             except WebSocketException as error:
                 self.error = error
             self.has_ended.set()

@@ -1,4 +1,4 @@
-"""A TCP relay in front of a real server, which stands in for a load balancer or a DNS name."""
+"""A TCP proxy in front of a real server, which stands in for a load balancer or a DNS name."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from threading import Thread
 from tests.proc.processes import free_port
 
 
-class Relay:
+class TcpProxy:
     """Forwards connections to a server on loopback."""
 
     def __init__(self, server: int) -> None:
@@ -43,7 +43,7 @@ class Relay:
         self._threads = []
 
     def _accept(self) -> None:
-        with suppress(OSError):  # The relay has been stopped.
+        with suppress(OSError):  # The proxy has been stopped.
             while True:
                 client, _ = self._listener.accept()
                 self._forward(client)

@@ -1,6 +1,6 @@
-"""Relays the streams of a data path's call through the node's thread, one batch at a time.
+"""Carries the streams of a data path's call through the node's thread, one batch at a time.
 
-    ItemSender, ItemReceiver ◀─▶ StreamRelay ◀─▶ CallStreams ◀─▶ link
+    ItemSender, ItemReceiver ◀─▶ StreamBridge ◀─▶ CallStreams ◀─▶ link
            the data path's loop      │      the node's thread
 
 The two ends stay in the application's loop, so they behave the same with or without a data
@@ -21,7 +21,7 @@ from microos._execution.scheduler import Scheduler
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 
 
-class StreamRelay:
+class StreamBridge:
     """Stands in for the caller's `ItemSender` and `ItemReceiver` during one attempt."""
 
     def __init__(self, scheduler: Scheduler, streams: CallerStreams) -> None:

@@ -1,6 +1,6 @@
 """Deliver a conditional write to its key's coordinator exactly once, even if a link is broken.
 
-    RelayOperation ──────────── request ──────────▶ deduplicator ─▶ ConditionalWrite
+    CoordinateOperation ─────── request ──────────▶ deduplicator ─▶ ConditionalWrite
       └── forward ─▶ ForwardOperation ── request ────────▲
     origin           another owner                  coordinator
 
@@ -87,7 +87,7 @@ class CoordinatorLinks:
         }
 
 
-class RelayOperation(RingOperation, eq=False, kw_only=True):
+class CoordinateOperation(RingOperation, eq=False, kw_only=True):
     """Sends a conditional write, an update's read or an increment to the key's coordinator."""
 
     entry: bytes | None
@@ -244,7 +244,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
 
 
 class ForwardOperation(RingOperation, eq=False, kw_only=True):
-    """Forwards another node's request to the coordinator once, and relays the response back."""
+    """Forwards another node's request to the coordinator once, and passes the response back."""
 
     coordinator: ReplicaOwner
     request: CoordinateRequest
@@ -343,7 +343,7 @@ class CoordinatorDeduplicator:
 def coordinator_overloaded_error() -> OverloadedError:
     """Return the error for a coordinator that has no capacity for another request."""
     return OverloadedError(
-        f"the key's coordinator has reached its limit of {limits.KV_RELAYED_MAX} concurrent "
+        f"the key's coordinator has reached its limit of {limits.KV_COORDINATED_MAX} concurrent "
         "forwarded conditional writes; no changes were made, so it is safe to retry"
     )
 
