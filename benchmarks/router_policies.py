@@ -31,7 +31,7 @@ import msgspec
 
 from microos.router._pick import Candidate
 from microos.router._policy import Breaker, Policy
-from microos.router._view import EndpointView
+from microos.router._state import RoutedEndpoint
 from tests.router.model import Model, Request
 
 SEED = 1
@@ -103,7 +103,7 @@ class PeakEwma(UniformRandom):
 class PolicyModel(Model):
     """The simulation model with a replaceable balancing policy."""
 
-    picks: Mapping[EndpointView, RoundRobin]
+    picks: Mapping[RoutedEndpoint, RoundRobin]
 
     def use(self, make: Callable[[random.Random], RoundRobin]) -> None:
         """Give each caller its own instance of a policy."""

@@ -43,7 +43,7 @@ from pathlib import Path
 
 from demo.processes import CheckFailedError, Cluster
 from demo.scenes import SCENES, keep_running
-from demo.screen import Screen, live_view
+from demo.screen import Screen, live_display
 from microos.errors import MicroosError
 
 LOG_LINES = 40
@@ -64,7 +64,7 @@ def main() -> int:
             with contextlib.ExitStack() as stack:
                 if is_live:
                     screen.print_line = _ignore
-                    stack.enter_context(live_view(cluster, screen))
+                    stack.enter_context(live_display(cluster, screen))
                 for scene in SCENES:
                     scene(cluster, screen)
             with contextlib.suppress(KeyboardInterrupt):  # All steps are done.
@@ -116,7 +116,7 @@ def _print(line: str) -> None:
 
 
 def _ignore(line: str) -> None:
-    """Print nothing, because the live view or the JSON output shows the steps."""
+    """Print nothing, because the live display or the JSON output shows the steps."""
 
 
 if __name__ == "__main__":

@@ -166,9 +166,9 @@ class LazyNode:
         >>> shared = microos.blocking.lazy()
         >>> shared
         <Node, not open yet>
-        >>> def view():
+        >>> def work():
         ...     return shared.config.set("orders.limit", 10)
-        >>> await asyncio.to_thread(view)
+        >>> await asyncio.to_thread(work)
         1
         >>> await asyncio.to_thread(shared.close)
     """

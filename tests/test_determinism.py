@@ -189,7 +189,7 @@ class Lint(ast.NodeVisitor):
         self._arguments(node)
         # `AdminOperation.invoke` always exhausts its generator, so the GC never finalizes one.
         calls = {_last(each.func) for each in node.decorator_list if isinstance(each, ast.Call)}
-        is_operation = bool(calls & {"operation", "view"})
+        is_operation = bool(calls & {"operation", "http_operation"})
         if not is_operation and any(isinstance(n, ast.Yield) for n in _own_nodes(node)):
             self._add(node, f"async generator {node.name}")
         self._inside(node)

@@ -29,7 +29,7 @@ from microos.http import _endpoint, _openapi, _pages
 
 assert microos.__file__.endswith(".pyc"), microos.__file__
 assert "voters = " in microos.Settings().explain()
-assert "views/nodes.js" in _pages.Console()._files
+assert "pages/nodes.js" in _pages.Console()._files
 document = _openapi.document(_endpoint.bindings(), {}, "shop", "/")
 assert document["info"]["version"] == microos.__version__
 print(*operations())

@@ -1,4 +1,4 @@
-"""The demo's output: a line per finished step or a live view, followed by a summary table."""
+"""The demo's output: a line per finished step or a live display, followed by a summary table."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Screen:
         return "\n".join(json.dumps(row, ensure_ascii=False) for row in rows)
 
 
-def live_view(cluster: Cluster, screen: Screen) -> AbstractContextManager[object]:
+def live_display(cluster: Cluster, screen: Screen) -> AbstractContextManager[object]:
     """Return a context manager that shows the nodes and steps live on the terminal."""
     from rich.console import Group  # Imported here because `rich` is optional.
     from rich.live import Live
@@ -81,7 +81,7 @@ def live_view(cluster: Cluster, screen: Screen) -> AbstractContextManager[object
         entries = f"{status['store'].get('entries', 0)} entries"
         return [node.name, status["role"], alive, f"{status['raft_term']}", applied, entries]
 
-    def view() -> Group:
+    def render() -> Group:
         nodes = Table(
             "node", "role", "members", "term", "applied", "store", box=None, padding=(0, 2)
         )
@@ -96,4 +96,4 @@ def live_view(cluster: Cluster, screen: Screen) -> AbstractContextManager[object
         )
         return Group(Text("microos: a cluster on one machine\n", style="bold"), nodes, "", steps)
 
-    return Live(get_renderable=view, refresh_per_second=2, transient=True)
+    return Live(get_renderable=render, refresh_per_second=2, transient=True)

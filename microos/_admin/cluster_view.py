@@ -252,7 +252,7 @@ def level_of(finding: Finding) -> HealthLevel:
 
 
 async def current_findings(node: Node) -> list[Finding]:
-    """Return the problems for a view, which has already authorized its caller."""
+    """Return the problems for an operation that has already authorized its caller."""
     try:
         with features_of(node).kernel.access.exempt():
             return [each for each in await node.monitor.findings() if each.level != "info"]

@@ -323,7 +323,7 @@ def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], 
     return register
 
 
-def view(name: str, http: str, **options: Any) -> Callable[[Function], Function]:
+def http_operation(name: str, http: str, **options: Any) -> Callable[[Function], Function]:
     """Register an operation that has an HTTP route but no command."""
     return operation(name, http=http, command=None, **options)
 

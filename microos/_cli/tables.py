@@ -49,7 +49,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
 
 
 class LiveScreen(Live):
-    """A full-screen view on the terminal's alternate screen."""
+    """A full-screen display on the terminal's alternate screen."""
 
     def __init__(self) -> None:
         console = Console(force_terminal=sys.stdout.isatty())

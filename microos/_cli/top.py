@@ -1,4 +1,4 @@
-"""`microos top`, a live terminal view of the cluster's services, endpoints and nodes.
+"""`microos top`, a live terminal display of the cluster's services, endpoints and nodes.
 
     control connection ─▶ reports from all nodes ─▶ rows ─▶ lines that fit the terminal
 

@@ -97,8 +97,8 @@ class AuthDriver(Handle):
     def require_readable(self, operation: str, scope: str) -> None:
         """Like `require_scope`, for an operation that reads this node's replica.
 
-        An untrusted client needs the scope in every policy mode. Its view would otherwise lack the
-        state, which must not be mistaken for there being none.
+        An untrusted client needs the scope in every policy mode. Its projection would otherwise
+        lack the state, which must not be mistaken for there being none.
         """
         self._access.require_scope(operation, scope)
         if self._kernel.local.is_untrusted:
@@ -118,7 +118,7 @@ class AuthDriver(Handle):
 
     def _on_secrets_changed(self) -> None:
         """Stop trusting the signing keys of exposed secrets, here and on this node's clients."""
-        self.log.state_machine.view_version += 1
+        self.log.state_machine.projection_version += 1
         self._on_event(None)
 
     def _on_event(self, event: object) -> None:

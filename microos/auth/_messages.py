@@ -29,7 +29,7 @@ entry (`raft/messages.py`).
 """
 
 HIDDEN_HASH = "*"
-"""Replaces a hash in an untrusted client's view. In `UpdateAccount`, it keeps the current hash."""
+"""Replaces a hash in a projection. In `UpdateAccount`, it keeps the current hash."""
 
 RejectionAction = Literal["reject token", "reject backup", "fetch provider keys"]
 """The audit actions that record bad input or a failure, rather than a change."""

@@ -129,8 +129,8 @@ class ServiceToken:
         except UnauthorizedError as error:
             # If only the signing key has been revoked, the account keeps its permissions in this
             # process during the renewal, so that reads and watches aren't denied in the meantime.
-            # So does an untrusted client, whose config would vanish from an anonymous view, and
-            # whose requests are authorized by members anyway.
+            # So does an untrusted client, whose config would vanish from an anonymous projection,
+            # and whose requests are authorized by members anyway.
             if not (isinstance(error, UnknownKeyError) or self._kernel.local.is_untrusted):
                 self._access.own = None
             if self._is_valid.is_set():

@@ -125,8 +125,8 @@ ADMIN_OPERATIONS = {
 
 ACCOUNT_READ = "microos:account:read"
 
-VIEW_AUDIT_RECORDS = 100
-"""The number of records per trail in an untrusted client's view, which is resent on each change."""
+PROJECTION_AUDIT_RECORDS = 100
+"""The records per trail in an untrusted client's projection, which is resent on each change."""
 
 
 class _AuthState(msgspec.Struct, frozen=True, array_like=True):
@@ -513,7 +513,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 reason="count",
             )
 
-    def view(self, access: Authorizer) -> _AuthState:
+    def projection(self, access: Authorizer) -> _AuthState:
         who = actor.get()
         identity = None if who is None else who.identity
         if access.has_scope("account.list", ACCOUNT_READ):
@@ -535,10 +535,11 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             return state
         return replace(
             state,
-            audit=self.audit.tail(VIEW_AUDIT_RECORDS),
-            login_audit=self.login_audit.tail(VIEW_AUDIT_RECORDS),
+            audit=self.audit.tail(PROJECTION_AUDIT_RECORDS),
+            login_audit=self.login_audit.tail(PROJECTION_AUDIT_RECORDS),
             rejections={
-                action: trail.tail(VIEW_AUDIT_RECORDS) for action, trail in self.rejections.items()
+                action: trail.tail(PROJECTION_AUDIT_RECORDS)
+                for action, trail in self.rejections.items()
             },
         )
 

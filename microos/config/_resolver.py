@@ -58,8 +58,8 @@ class ConfigResolver:
         self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
         self._state_machine = self.cluster.state_machine
         self._watches = WatchRegistry()
-        self._in_view: dict[StoredDocument, None] = {}
-        """On an untrusted client, the documents in the previous view."""
+        self._in_projection: dict[StoredDocument, None] = {}
+        """On an untrusted client, the documents in the previous projection."""
         self._access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
         self._below: list[LocalSource] = []
@@ -266,13 +266,11 @@ class ConfigResolver:
             case DocumentChanged():
                 self._notify_document(event.namespace, event.name)
             case StateMachineRestored() if self._kernel.local.is_untrusted:
-                # An untrusted client restores a view whenever any document in it changes.
-                before, self._in_view = (
-                    self._in_view,
-                    dict.fromkeys(self._state_machine.documents()),
-                )
-                for item in before | self._in_view:
-                    if item not in before or item not in self._in_view:
+                # An untrusted client restores a projection whenever any document in it changes.
+                before = self._in_projection
+                self._in_projection = dict.fromkeys(self._state_machine.documents())
+                for item in before | self._in_projection:
+                    if item not in before or item not in self._in_projection:
                         self._notify_document(*item.key)
             case StateMachineRestored():
                 for key in self._watches:

@@ -62,9 +62,9 @@ class _ConfigState(msgspec.Struct, frozen=True, array_like=True):
     earlier: tuple[StoredDocument, ...] = ()
     """Earlier versions, in the order in which they were replaced."""
     plaintexts: tuple[tuple[bytes, bytes], ...] = ()
-    """In a view, the ciphertext and plaintext of each secret. Always empty in a snapshot."""
+    """In a projection, the ciphertext and plaintext of each secret. Always empty in a snapshot."""
     is_withheld: bool = False
-    """Whether this view is empty only because the client's token needs to be renewed."""
+    """Whether this projection is empty only because the client's token needs to be renewed."""
 
 
 class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _ConfigState]):
@@ -81,7 +81,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         self.is_withheld = False
         """On an untrusted client, whether the documents await the renewal of its token."""
         self.plaintexts: dict[bytes, bytes] = {}
-        """On an untrusted client, the plaintexts from the current view and the previous one."""
+        """On an untrusted client, the plaintexts from the last two projections."""
         self._latest_plaintexts: dict[bytes, bytes] = {}
         self._documents: dict[_Key, StoredDocument] = {}
         self._deleted: dict[_Key, StoredDocument] = {}
@@ -244,11 +244,11 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         _validate(command)
         self.check_client_write(command)
 
-    def view(self, access: Authorizer) -> _ConfigState:
+    def projection(self, access: Authorizer) -> _ConfigState:
         """Return the documents that a client may read, with their history and their secrets."""
         client = actor.get()
         if client and client.token_error and access.guards_data and access.mode == "enforce":
-            # An anonymous view would make the client's documents appear to have been deleted.
+            # An anonymous projection would make the client's documents appear to have been deleted.
             return _ConfigState(is_withheld=True)
 
         def may_see(namespace: str, name: str) -> bool:
@@ -291,7 +291,8 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             loaded._store(item)
         for item in state.earlier:
             loaded._add_to_history(item)
-        # A thread that has just fetched a document from the previous view still needs its secrets.
+        # A thread that has just fetched a document from the previous projection still needs its
+        # secrets.
         previous, self._latest_plaintexts = self._latest_plaintexts, dict(state.plaintexts)
         self.plaintexts = previous | self._latest_plaintexts
         self._documents, self._deleted = loaded._documents, loaded._deleted

@@ -36,7 +36,7 @@ RETENTION_MAX = 3600.0
 
 
 class SelfPreservation:
-    """Tracks which members are missing from this node's point of view."""
+    """Tracks which members this node considers missing."""
 
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings

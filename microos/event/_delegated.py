@@ -3,7 +3,7 @@
 | operation | why the client can't do it |
 |---|---|
 | publishing a dead letter | a consumer may lack write access, so it must not supply the event |
-| listing groups | its view contains only the groups in which it consumes |
+| listing groups | its projection contains only the groups in which it consumes |
 
 The operations on failing events and dead letters are delegated too (`_remedies.py`).
 """

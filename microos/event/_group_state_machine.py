@@ -142,7 +142,7 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     service: _Text = ""
     """The service that declares the consumer's handler."""
     client_id: _Text = ""
-    """The consumer's node ID if it is an untrusted client, whose view must include the group."""
+    """The node ID of an untrusted consumer, whose projection must include the group."""
     since: _Time = 0.0
     """The Unix time at which a new group starts in an `EventBroker`."""
     time: _Time = 0.0
@@ -893,7 +893,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None or not access.runs(group.service):
             access.require_scope("event.delete_group", "microos:event:write")
 
-    def view(self, access: Authorizer) -> _GroupSnapshot:
+    def projection(self, access: Authorizer) -> _GroupSnapshot:
         """Return the groups in which a client consumes. It asks a member about the others."""
         client_id, may_audit = current_client(), access.has_scope("audit", ADMIN_READ)
         groups = {

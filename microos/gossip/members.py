@@ -226,7 +226,7 @@ class MemberEntry(msgspec.Struct, eq=False):
     """When the member's last message arrived, or when it was discovered if none has."""
     digest_hash: int = 0
     """The member's contribution to the digest, or 0 if it is excluded."""
-    view: GossipMember | None = None
+    snapshot: GossipMember | None = None
 
     @property
     def is_live(self) -> bool:
@@ -348,7 +348,7 @@ class GossipTable:
 
     def invalidate(self, entry: MemberEntry) -> None:
         """Invalidate the cached snapshot after a change that doesn't affect the digest."""
-        entry.view = None
+        entry.snapshot = None
         self._members = None
 
     def remove(self, entry: MemberEntry) -> None:
@@ -366,7 +366,9 @@ class GossipTable:
     def members(self) -> tuple[GossipMember, ...]:
         """Return all members sorted by node ID. Cost: O(n) after a change, otherwise O(1)."""
         if self._members is None:
-            self._members = tuple(_view(self.entries[node_id]) for node_id in sorted(self.entries))
+            self._members = tuple(
+                _snapshot(self.entries[node_id]) for node_id in sorted(self.entries)
+            )
         return self._members
 
     def live_entries(self) -> Iterator[MemberEntry]:
@@ -465,9 +467,9 @@ def _digest_hash(entry: MemberEntry) -> int:
     )
 
 
-def _view(entry: MemberEntry) -> GossipMember:
-    if entry.view is None:
-        entry.view = GossipMember(
+def _snapshot(entry: MemberEntry) -> GossipMember:
+    if entry.snapshot is None:
+        entry.snapshot = GossipMember(
             node_id=entry.node_id,
             boot=entry.boot,
             name=entry.name,
@@ -482,4 +484,4 @@ def _view(entry: MemberEntry) -> GossipMember:
             score=entry.score,
             is_refused=entry.is_refused and entry.state is MemberState.DEAD,
         )
-    return entry.view
+    return entry.snapshot

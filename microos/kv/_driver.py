@@ -41,7 +41,7 @@ from microos.kv._handover import (
     missing_replicas,
     wait_for_last_epoch,
 )
-from microos.kv._path_store import WRITER_BYTES, PathStore, StoreView
+from microos.kv._path_store import WRITER_BYTES, PathStore, StoreStatus
 from microos.kv._watches import KeyWatches
 from microos.ring.core import (
     LiveMembersChanged,
@@ -89,7 +89,7 @@ class StoreDriver(StoreCoordinator):
         self._kernel = kernel
         self._settings = settings
         self._participates = participates
-        self.view: StoreView | None = None
+        self.status: StoreStatus | None = None
         """An immutable snapshot for the data paths, or None until the core has started."""
         self.synchronizes_clocks = False
         """Whether each operation first catches up with the process's other cores.
@@ -173,7 +173,7 @@ class StoreDriver(StoreCoordinator):
         last = 0 if self._core is None else self._core.last_operation
         self._core = create_core(kernel.ring.owner, last, None)
         kernel.calls.store.server = self.serve
-        self.view = StoreView(
+        self.status = StoreStatus(
             create_core, self._core.replica, self._core.ring, LiveMembersChanged({})
         )
         self._members_changed()
@@ -238,8 +238,8 @@ class StoreDriver(StoreCoordinator):
             self._pump(core)
 
     def _publish(self, **changes: object) -> None:
-        assert self.view is not None
-        self.view = replace(self.view, **changes)
+        assert self.status is not None
+        self.status = replace(self.status, **changes)
         for path in list(self._kernel.paths.open):
             if self in path.parts:
                 path.scheduler.call_threadsafe(path.parts[self].refresh)
@@ -260,14 +260,14 @@ class StoreDriver(StoreCoordinator):
             is_get: Whether the operation reads a single key.
             needs_loop: See `DataPaths.run`.
         """
-        view = self.view
+        status = self.status
         if consistency_one:
             self.synchronizes_clocks = True
-        if view is None:
+        if status is None:
             return in_node(method(self, *arguments))
         # The node's own core is the fastest if it needs no other node. A get doesn't even need the
         # node's thread then.
-        if not is_get and self._participates and (consistency_one or len(view.ring.members) < 2):
+        if not is_get and self._participates and (consistency_one or len(status.ring.members) < 2):
             return in_node(method(self, *arguments))
         return self._kernel.paths.run(self._on_path, method, arguments, needs_loop=needs_loop)
 

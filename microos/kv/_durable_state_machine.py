@@ -409,7 +409,7 @@ class DurableNames(TypedStateMachine[DeclareDurableBucket, DurableWritten, list[
             raise RemoteProtocolError(f"invalid bucket name {command.bucket!r}")
         access.require("kv.write", command.bucket)
 
-    def view(self, access: Authorizer) -> list[str]:
+    def projection(self, access: Authorizer) -> list[str]:
         may_see = access.may_see
         return [n for n in self.dump() if may_see("kv.read", n) or may_see("kv.write", n)]
 

@@ -94,7 +94,7 @@ class DataLossStateMachine(TypedStateMachine[Command, None, _DataLossSnapshot]):
     def dump(self) -> _DataLossSnapshot:
         return _DataLossSnapshot(self.holders, self.last)
 
-    def view(self, access: Authorizer) -> _DataLossSnapshot:
+    def projection(self, access: Authorizer) -> _DataLossSnapshot:
         return _DataLossSnapshot(last=self.last)
 
     def execute(

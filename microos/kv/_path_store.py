@@ -31,7 +31,7 @@ WRITER_BYTES = 8
 """The size of the writer ID, which is the end of a node ID (`ring/entry.py`)."""
 
 
-class StoreView(msgspec.Struct, frozen=True):
+class StoreStatus(msgspec.Struct, frozen=True):
     """What the node's thread currently knows about the store."""
 
     create_core: Callable[[ReplicaOwner, int, Replica | None], StoreCore]
@@ -45,7 +45,7 @@ class StoreView(msgspec.Struct, frozen=True):
 class NodeStore(Protocol):
     """The part of `StoreDriver` that other threads may read."""
 
-    view: StoreView | None
+    status: StoreStatus | None
     synchronizes_clocks: bool
     recorder: SpanRecorder
     durations: SpanDurations
@@ -63,7 +63,7 @@ class PathStore(StoreCoordinator):
         self._driver = driver
         self._node_id = node.node_id
         self._me = ReplicaOwner(NodeId(node.node_id[: -2 * WRITER_BYTES] + writer.hex()), node.boot)
-        self._view: StoreView | None = None
+        self._status: StoreStatus | None = None
         self._alarm = TimerAlarm(
             path.scheduler, self._deadline, self._wake, path.scheduler.catch_up_max
         )
@@ -72,23 +72,23 @@ class PathStore(StoreCoordinator):
 
     def refresh(self) -> None:
         """Catch up with the node's view of the ring and the members."""
-        before, view, now = self._view, self._driver.view, self.scheduler.now()
-        if view is None or view is before or self._is_closed:
+        before, status, now = self._status, self._driver.status, self.scheduler.now()
+        if status is None or status is before or self._is_closed:
             return
-        self._view, core = view, self._core
-        if core is None or before is None or view.create_core is not before.create_core:
+        self._status, core = status, self._core
+        if core is None or before is None or status.create_core is not before.create_core:
             self._fail_all(HISTORY_REPLACED)
             last_operation = 0 if core is None else core.last_operation
-            core = self._core = view.create_core(self._me, last_operation, view.replica)
+            core = self._core = status.create_core(self._me, last_operation, status.replica)
             self._advance_clock(core, self._driver.latest_timestamp())
-        zones = view.members.zones
+        zones = status.members.zones
         own_zone = {self._me.node_id: zones.get(self._node_id, "")}
-        core.receive(msgspec.structs.replace(view.members, zones={**zones, **own_zone}), now)
-        core.receive(RingChanged(view.ring), now)
+        core.receive(msgspec.structs.replace(status.members, zones={**zones, **own_zone}), now)
+        core.receive(RingChanged(status.ring), now)
         self._pump(core)
 
     def _running_core(self) -> StoreCore:
-        if self._view is not self._driver.view:
+        if self._status is not self._driver.status:
             self.refresh()
         if self._core is None or self._is_closed:
             raise stopped_error()

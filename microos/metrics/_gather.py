@@ -26,7 +26,12 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
-from microos.metrics._ledger import InstanceTotals, LedgerView, MetricLedger, instances_by_reporter
+from microos.metrics._ledger import (
+    InstanceTotals,
+    LedgerSnapshot,
+    MetricLedger,
+    instances_by_reporter,
+)
 from microos.metrics._reports import (
     ClusterReport,
     InstanceMetrics,
@@ -65,7 +70,7 @@ class MetricGathering:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._ledger = ledger
-        self._view = ledger.latest
+        self._snapshot = ledger.latest
         self._request = request
         self._timeout = timeout
         self._deadline = self._clock.now() + 2 * timeout
@@ -108,10 +113,10 @@ class MetricGathering:
                 for member in kernel.members.all()
                 if member.state is MemberState.DEAD and member.is_client and not member.is_refused
             ]
-            view = LedgerView(self._view.directory, dict(self._view.counts))
+            snapshot = LedgerSnapshot(self._snapshot.directory, dict(self._snapshot.counts))
             callees = current_callees(kernel.members.all(), self._clock.now())
             sum_instances = partial(
-                _combine_instances, request, view, reports, absent + frozen, callees
+                _combine_instances, request, snapshot, reports, absent + frozen, callees
             )
             # Prometheus takes any step back from what it has already seen for a counter reset.
             is_behind = request.purpose == "prometheus" and any(
@@ -148,11 +153,11 @@ class MetricGathering:
         if self._request.purpose == "prometheus":
             data = await self._ledger.bucket.get(SCRAPED, timeout=self._timeout)
             self._scraped = None if data is None else set(_decode_hashes(data))
-        self._view = await self._ledger.read(self._timeout)
+        self._snapshot = await self._ledger.read(self._timeout)
         return True
 
     async def _store(self, reports: Sequence[MetricReport]) -> bool:
-        return await self._ledger.store(self._view, reports, self._timeout)
+        return await self._ledger.store(self._snapshot, reports, self._timeout)
 
     async def _start_at_zero(self, instances: list[InstanceMetrics]) -> bool:
         """Show each series that has appeared since the last scrape as 0, in this scrape only.
@@ -199,7 +204,7 @@ def _zero_new_series(
 
 def _combine_instances(
     request: MetricRequest,
-    view: LedgerView,
+    snapshot: LedgerSnapshot,
     reports: Sequence[MetricReport],
     absent: Sequence[GossipMember],
     callees: Collection[str],
@@ -209,7 +214,7 @@ def _combine_instances(
     """Combine the ledger with the current reports and the nodes that didn't respond."""
     responded = {report.reporter: report for report in reports}
     silent = {member.node_id: member for member in absent}
-    directory, counts = view.directory, view.counts
+    directory, counts = snapshot.directory, snapshot.counts
     labels = instances_by_reporter(directory)
     found = [_by_node_name(each, each.metrics) for each in reports if each.reporter not in labels]
     # The counts that a metric collected before a deployment changed its type are left out.

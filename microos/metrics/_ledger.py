@@ -140,7 +140,7 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
         return replace(self, exited=prune(self.exited), entries=entries)
 
 
-class LedgerView(msgspec.Struct):
+class LedgerSnapshot(msgspec.Struct):
     """The whole ledger, as one node has read it."""
 
     directory: InstanceDirectory = {}
@@ -212,11 +212,11 @@ class MetricLedger:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self.bucket = bucket
-        self.latest = LedgerView()
+        self.latest = LedgerSnapshot()
         self._codecs: dict[str, _TotalsCodec] = {}
         """One for each instance of `latest`, so a node that is never scraped retains nothing."""
 
-    async def read(self, timeout: float) -> LedgerView:
+    async def read(self, timeout: float) -> LedgerSnapshot:
         """Return all instances, or raise `MicroosError`."""
         data = await self.bucket.get(DIRECTORY, timeout=timeout)
         directory, counts = _decode_directory(data) if data else {}, {}
@@ -227,7 +227,7 @@ class MetricLedger:
         for instance, record in records.items():
             counts[instance] = codecs[instance].decode(record)
             await trio.lowlevel.checkpoint()
-        self.latest = LedgerView(directory, counts)
+        self.latest = LedgerSnapshot(directory, counts)
         return self.latest
 
     async def record(self, report: MetricReport, timeout: float) -> None:
@@ -333,24 +333,24 @@ class MetricLedger:
         return data
 
     async def store(
-        self, view: LedgerView, reports: Sequence[MetricReport], timeout: float
+        self, snapshot: LedgerSnapshot, reports: Sequence[MetricReport], timeout: float
     ) -> bool:
-        """Store what has changed since `view`, update it, and return whether all writes worked."""
-        view.directory = await self.assign(view.directory, reports, timeout)
-        instances, due = instances_by_reporter(view.directory), dict[str, list[MetricReport]]()
+        """Store the changes since `snapshot`, update it, and return whether all writes worked."""
+        snapshot.directory = await self.assign(snapshot.directory, reports, timeout)
+        instances, due = instances_by_reporter(snapshot.directory), dict[str, list[MetricReport]]()
         groups, now = {group_of(instances[each.reporter]) for each in reports}, self._clock.wall()
-        for instance, counts in view.counts.items():
+        for instance, counts in snapshot.counts.items():
             if group_of(instance) in groups and now > counts.written + TTL / 7:
                 due[instance] = []
         for report in reports:
-            counts = view.counts.get(instance := instances[report.reporter], InstanceTotals())
+            counts = snapshot.counts.get(instance := instances[report.reporter], InstanceTotals())
             metrics = downscale(cumulative(report.metrics), STORED_FACTOR)
             if counts.with_report(report.reporter, metrics) is not counts:
                 due.setdefault(instance, []).append(replace(report, metrics=metrics))
 
         async def write(instance: str) -> None:
             with suppress(MicroosError):
-                view.counts[instance] = await self.write(instance, due[instance], timeout)
+                snapshot.counts[instance] = await self.write(instance, due[instance], timeout)
                 del due[instance]
 
         async with trio.open_nursery() as nursery:

@@ -135,7 +135,7 @@ class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
     def dump(self) -> _InventoryState:
         return _InventoryState(tuple(self.services.values()), tuple(self.voters.values()))
 
-    def view(self, access: Authorizer) -> _InventoryState:
+    def projection(self, access: Authorizer) -> _InventoryState:
         return self.dump()  # The member table reveals the same names.
 
     def is_urgent_for(self, client_id: str) -> bool:

@@ -67,7 +67,7 @@ STARTUP_RATIO = 1 / 10
 
 
 class ReplicationStatus(msgspec.Struct, frozen=True):
-    """The leader's view of one node's log."""
+    """What the leader knows about one node's log."""
 
     match: Index
     """Index of the last entry known to be in the node's log."""

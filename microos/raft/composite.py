@@ -274,7 +274,7 @@ class CompositeStateMachine:
     # Reads.
 
     def sessions(self) -> Mapping[SessionId, SessionInfo]:
-        """Return a live, read-only view of all sessions by ID, oldest first."""
+        """Return a live, read-only mapping of all sessions by ID, oldest first."""
         return self._sessions.infos
 
     def cached_result(self, session: SessionId, sequence: int) -> bytes | None:
@@ -357,8 +357,8 @@ class CompositeStateMachine:
         """
         self._load({**dict.fromkeys(self._state_machines, b""), **self._reassemble(chunks)})
 
-    def view_chunks(self, node_id: NodeId, views: Mapping[int, bytes]) -> list[bytes]:
-        """Return the chunks that carry `views` and its own sessions to an untrusted client."""
+    def projection_chunks(self, node_id: NodeId, projections: Mapping[int, bytes]) -> list[bytes]:
+        """Return chunks that carry `projections` and its own sessions to an untrusted client."""
         infos = self._sessions.infos.items()
         own = tuple(
             SessionSnapshot(id, info, 0, ()) for id, info in infos if info.node_id == node_id
@@ -372,19 +372,19 @@ class CompositeStateMachine:
             self.tenures[-1:],
         )
         chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system)))
-        for number, view in views.items():
+        for number, projection in projections.items():
             version = self._state_machines[number].version
             empty = [encode(_SnapshotChunk(number, version, b""))]
-            chunks += list(_encode_chunks(number, version, view)) or empty
+            chunks += list(_encode_chunks(number, version, projection)) or empty
         return chunks
 
-    def load_views(
+    def load_projections(
         self, chunks: Iterable[bytes], expand: Callable[[int, bytes], bytes]
     ) -> tuple[tuple[int, object], ...]:
-        """Load the result of `view_chunks`, and return the events for the changed state machines.
+        """Load what `projection_chunks` returned, and return events for changed state machines.
 
         Args:
-            expand: Returns a state machine's view, given its number and the data sent for it.
+            expand: Returns a state machine's projection, given its number and the data sent for it.
 
         Raises:
             RemoteProtocolError: As for `restore`.

@@ -1,4 +1,4 @@
-"""The leader's view of a follower's log, and flow control for its appends.
+"""What the leader knows about a follower's log, and flow control for its appends.
 
           rejected, unreachable
         ┌──────────────────────────┐

@@ -217,7 +217,7 @@ class SessionTable:
         self._sessions: dict[SessionId, _SessionState] = {}
         self._infos: dict[SessionId, SessionInfo] = {}
         self.infos: Mapping[SessionId, SessionInfo] = MappingProxyType(self._infos)
-        """A live view of all sessions, oldest first."""
+        """A live collection of all sessions, oldest first."""
 
     # Exactly-once semantics.
 

@@ -133,8 +133,8 @@ class TypedStateMachine(ABC, Generic[C, R, S]):
     number: int
     name: str
     version = 1
-    view_version = 0
-    """Increment this when `view` changes for a local reason, rather than through a command."""
+    projection_version = 0
+    """Increment this when `projection` changes for a local reason, not through a command."""
 
     _decode_command: Decoder[C]
     _decode_result: Decoder[R | CommandRejected]
@@ -176,16 +176,16 @@ class TypedStateMachine(ABC, Generic[C, R, S]):
         """Raise `UnauthorizedError` unless the client may submit `command`. By default it can't."""
         access.reject(f"{self.name}: {type(command).__name__}", "only members may submit it")
 
-    def view(self, access: Authorizer) -> S:
+    def projection(self, access: Authorizer) -> S:
         """Return the part of the state that the client may read. By default there is none.
 
-        The client never applies commands. It loads each new view, and its listeners then receive
-        `StateMachineRestored`.
+        The client never applies commands. It loads each new projection, and its listeners then
+        receive `StateMachineRestored`.
         """
         return self._empty_state()
 
     def is_urgent_for(self, client_id: str) -> bool:
-        """Return whether a client needs its next view immediately, rather than in a batch."""
+        """Return whether a client needs its next projection immediately, rather than in a batch."""
         return True
 
     def authorize_encoded(self, command: bytes, access: Authorizer) -> None:

@@ -72,7 +72,7 @@ def freeze(replica: Replica, now: float, wall: float) -> list[bytes]:
             slot,
             store.digest(slot),
             store.gc_watermark(slot),
-            msgspec.Raw(msgspec.msgpack.encode(store.view(slot))),
+            msgspec.Raw(msgspec.msgpack.encode(store.entries_by_name(slot))),
         )
         for slot in sorted({*replica.synced, *replica.ready})
     ]

@@ -177,7 +177,7 @@ class EntryStore:
         for name in sorted(entries):
             yield name, entries[name]
 
-    def view(self, slot: int) -> Mapping[bytes, bytes]:
+    def entries_by_name(self, slot: int) -> Mapping[bytes, bytes]:
         """Return a slot's entries by name, without copying them."""
         return self._slots.get(slot, {})
 

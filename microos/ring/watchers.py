@@ -74,7 +74,7 @@ class ChangeStreamTable:
 
     @property
     def names(self) -> Container[bytes]:
-        """A live view of the watched names."""
+        """A live collection of the watched names."""
         return self._by_name
 
     def get(self, node_id: NodeId) -> KeyChangeStream | None:

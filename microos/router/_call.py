@@ -48,7 +48,7 @@ from microos.router._middleware import (
 )
 from microos.router._retry import lacks_endpoint, never_started
 from microos.router._selection import InstanceSelector
-from microos.router._view import EndpointView, RoutedAttempt
+from microos.router._state import RoutedAttempt, RoutedEndpoint
 from microos.rpc.failure import load_of
 from microos.rpc.messages import ResponseFrame
 from microos.rpc.metadata import Metadata
@@ -83,9 +83,9 @@ HEDGE_INTERVAL = 0.05
 class DispatchContext(msgspec.Struct, frozen=True):
     """What all of a node's dispatchers share."""
 
-    endpoints: Mapping[str, EndpointView]
-    look_up: Callable[[str], EndpointView]
-    """Creates or refreshes a view. Only the node's thread may call this."""
+    endpoints: Mapping[str, RoutedEndpoint]
+    look_up: Callable[[str], RoutedEndpoint]
+    """Creates or refreshes an endpoint's routing state. Only the node's thread may call this."""
     timeout: float
     """The default timeout in seconds, for endpoints that don't declare one."""
     random: RandomSource
@@ -97,7 +97,7 @@ class DispatchContext(msgspec.Struct, frozen=True):
 class CallDispatcher:
     """Runs logical calls, including their middleware, retries and hedging.
 
-    Each data path has its own dispatcher. They share the views, which they only change while
+    Each data path has its own dispatcher. They share the routing state, and only change it while
     holding `shared_state.lock`.
 
     Args:
@@ -146,10 +146,10 @@ class CallDispatcher:
         name = contract.name
         shared = self._shared
         endpoint = shared.endpoints.get(name)
-        if endpoint is None or not endpoint.view.was_known:
+        if endpoint is None or not endpoint.service.was_known:
             endpoint = await self._scheduler.in_node(run_inline(partial(shared.look_up, name)))
         span = shared.recorder.span("call", name, durations=shared.durations)
-        service = endpoint.view.service
+        service = endpoint.service.name
         token = self._access.token_for(service)
         # Flag admin commands so that they don't inherit the permissions of this node's service.
         flags = contract.flags if actor.get() is None else contract.flags | command_flags()
@@ -228,7 +228,7 @@ class CallDispatcher:
     async def _innermost(self, call: OutgoingCall) -> Any:
         """Send the call at the end of the middleware chain, using whatever time remains."""
         endpoint = self._shared.endpoints.get(call.endpoint)
-        if endpoint is None or not endpoint.view.was_known:
+        if endpoint is None or not endpoint.service.was_known:
             look_up = partial(self._shared.look_up, call.endpoint)
             endpoint = await self._scheduler.in_node(run_inline(look_up))
         body = await self._executor(partial(call._contract.encode, call.arguments))
@@ -239,19 +239,19 @@ class CallDispatcher:
             return await self._retry(encoded, error)
 
     def _route(
-        self, call: OutgoingCall, body: bytes, endpoint: EndpointView, now: float
+        self, call: OutgoingCall, body: bytes, endpoint: RoutedEndpoint, now: float
     ) -> EncodedCall:
         """Choose the instance for a call's first attempt."""
-        view = endpoint.view
-        if view.splits:
-            call._only = view.select(call._only, call.key, call.metadata, self._random)
+        service = endpoint.service
+        if service.splits:
+            call._only = service.select(call._only, call.key, call.metadata, self._random)
         if now >= call.deadline:
             raise UnavailableError(
                 f"call to {call.endpoint!r} was not sent: deadline exceeded; increase the timeout",
                 reason="deadline",
             )
         with shared_state.lock:
-            view.budget.record_call(now)
+            service.budget.record_call(now)
             candidate = endpoint.choose(now, call.key, call._only)
             assert candidate is not None  # No instance has declined the call yet.
             attempt = call._routed = endpoint.begin(candidate, now)
@@ -297,7 +297,7 @@ class CallDispatcher:
             selected = endpoint.selected(call._only)
             has_untried = any(each.node_id not in retry_state.nodes for each in selected)
             delay = retry_state.next_delay(
-                now, endpoint.view.budget, self._random, has_untried=has_untried
+                now, endpoint.service.budget, self._random, has_untried=has_untried
             )
         if delay is None:
             raise retry_state.final_error(error)

@@ -23,7 +23,7 @@ from microos.discovery._instance import Instance
 from microos.errors import MicroosError, UnavailableError
 from microos.router._explain import rank
 from microos.router._pick import Candidate
-from microos.router._view import EndpointView, RoutedAttempt
+from microos.router._state import RoutedAttempt, RoutedEndpoint
 from microos.rpc.messages import LoadReport
 
 
@@ -45,7 +45,7 @@ class SelectedInstance:
 
     def __init__(
         self,
-        endpoint: EndpointView,
+        endpoint: RoutedEndpoint,
         candidate: Candidate,
         clock: Clock,
         earlier: tuple[SelectedInstance, ...] = (),
@@ -58,7 +58,7 @@ class SelectedInstance:
             clock: The node's clock.
             earlier: The instances that were already tried for this request and failed.
         """
-        self.instance: Instance = endpoint.view.instances[candidate.node_id]
+        self.instance: Instance = endpoint.service.instances[candidate.node_id]
         """The instance to send the request to."""
         self._earlier = earlier
         self._endpoint = endpoint
@@ -77,7 +77,7 @@ class SelectedInstance:
         with shared_state.lock:
             ranked = (row.candidate for row in rank(endpoint, self._clock.now()))
             others = (
-                endpoint.view.instances[c.node_id] for c in ranked if c is not self._candidate
+                endpoint.service.instances[c.node_id] for c in ranked if c is not self._candidate
             )
             return (self.instance, *others)
 

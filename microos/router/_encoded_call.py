@@ -11,7 +11,7 @@ from microos._cluster.calls.outgoing import Outcome
 from microos.router._middleware import OutgoingCall
 from microos.router._policy import Retry
 from microos.router._retry import RetryState
-from microos.router._view import EndpointView, RoutedAttempt
+from microos.router._state import RoutedAttempt, RoutedEndpoint
 
 
 class EncodedCall(msgspec.Struct, eq=False):
@@ -20,7 +20,7 @@ class EncodedCall(msgspec.Struct, eq=False):
     call: OutgoingCall
     body: bytes
     """The encoded arguments."""
-    endpoint: EndpointView
+    endpoint: RoutedEndpoint
     retry: Retry | None
     """The retry policy when the call started, which applies until it ends."""
     first_attempt: RoutedAttempt

@@ -10,7 +10,7 @@ from microos._base.types import is_in_region
 from microos.discovery._instance import Instance
 from microos.router._breaker import NO_PENALTIES, CircuitState
 from microos.router._pick import SLOW_THRESHOLD, Candidate
-from microos.router._view import EndpointView
+from microos.router._state import RoutedEndpoint
 
 LOCAL_PREFERRED = "the instance in the caller's own process is preferred while it is no busier"
 
@@ -49,16 +49,16 @@ class RankedCandidate(NamedTuple):
     ranked: RankedInstance
 
 
-def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
+def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
     """Rank the service's instances, best first, using only local state."""
-    view = endpoint.view
+    service = endpoint.service
     circuits = endpoint.circuits
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
     passed_over = _passed_over_for_local(endpoint, now)
     entries = []
-    for candidate in view.balancer.candidates:
-        instance = view.instances[candidate.node_id]
-        score = view.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
+    for candidate in service.balancer.candidates:
+        instance = service.instances[candidate.node_id]
+        score = service.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
         demotions = _demotion_reasons(endpoint, candidate, instance, now)
         demotions.append(LOCAL_PREFERRED if candidate in passed_over else "")
         # Sort by the most severe reason for deprioritizing the instance, then by load.
@@ -76,58 +76,63 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
     return [row for *_, row in sorted(entries, key=lambda each: each[:3])]
 
 
-def _passed_over_for_local(endpoint: EndpointView, now: float) -> list[Candidate]:
+def _passed_over_for_local(endpoint: RoutedEndpoint, now: float) -> list[Candidate]:
     """Return the instances that a call without options would skip in favor of the local one."""
-    view = endpoint.view
-    local = view.balancer.local
+    service = endpoint.service
+    local = service.balancer.local
     if local is None:
         return []
     rivals = list(endpoint.candidates)
-    if (split := view.matching_split({})) is not None:
+    if (split := service.matching_split({})) is not None:
         # The local instance only competes for its own share of the split.
-        rule = split.rule(view.instances[local.node_id])
-        rivals = [each for each in rivals if split.rule(view.instances[each.node_id]) == rule]
+        rule = split.rule(service.instances[local.node_id])
+        rivals = [each for each in rivals if split.rule(service.instances[each.node_id]) == rule]
     if endpoint.preferred_local(rivals, now) is None:
         return []
     return [each for each in rivals if each is not local]
 
 
 def _demotion_reasons(
-    endpoint: EndpointView, candidate: Candidate, instance: Instance, now: float
+    endpoint: RoutedEndpoint, candidate: Candidate, instance: Instance, now: float
 ) -> list[str]:
     """Return the reasons for deprioritizing an instance, most severe first.
 
     The list contains one entry per possible reason. Reasons that don't apply are represented by
     empty strings.
     """
-    view = endpoint.view
+    service = endpoint.service
     circuit = (
         endpoint.circuits.circuit_for(candidate.node_id) if endpoint.circuits is not None else None
     )
     is_open = circuit is not None and circuit.state != CircuitState.CLOSED
     wait = 0.0 if circuit is None else max(0.0, circuit.until - now)
-    avoided_for = candidate.suspect_until - now if view.balancer.is_suspect(candidate, now) else 0.0
-    split = view.matching_split({})
+    avoided_for = (
+        candidate.suspect_until - now if service.balancer.is_suspect(candidate, now) else 0.0
+    )
+    split = service.matching_split({})
     rule = "" if split is None else split.rule(instance)
     share = 1.0 if split is None else split.share(rule)
     subject = f"label {rule}" if "=" in rule else "this version"
     scope = ""
-    if view.near is not None and not is_in_region(instance.zone, view.zone):
+    if service.near is not None and not is_in_region(instance.zone, service.zone):
         scope = "region"
-    elif view.near is not None and view.near.zone and instance.zone != view.zone:
+    elif service.near is not None and service.near.zone and instance.zone != service.zone:
         scope = "zone"
+    is_reported = candidate.node_id in service.failing
     # Unreachable instances also report critical health.
     is_unreachable = instance.state == "unreachable"
     function = endpoint.name.rpartition(".")[2]
     # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
-    is_announced = function == "*" or any(function in i.endpoints for i in view.instances.values())
+    is_announced = function == "*" or any(
+        function in i.endpoints for i in service.instances.values()
+    )
     return [
         "" if candidate in endpoint.candidates else "does not serve this endpoint",
         f"circuit open; next probe in {wait:.1f} s" if is_open else "",
         "unreachable from this node" if is_unreachable else "",
         "failing a health check" if instance.health == "critical" and not is_unreachable else "",
         "node suspected by gossip" if instance.state == "suspect" else "",
-        "reported as failing by several other nodes" if candidate.node_id in view.failing else "",
+        "reported as failing by several other nodes" if is_reported else "",
         f"failed, slow or draining; avoided for {avoided_for:.1f} s" if avoided_for else "",
         f"{subject} receives {100 * share:g}% of traffic" if share < 0.5 else "",
         f"in another {scope}" if scope else "",

@@ -29,7 +29,7 @@ from microos._telemetry.span import CANCELLED
 from microos.errors import MicroosError
 from microos.router._encoded_call import EncodedCall
 from microos.router._retry import never_started
-from microos.router._view import RoutedAttempt
+from microos.router._state import RoutedAttempt
 from microos.rpc.messages import ResponseFrame
 
 
@@ -83,9 +83,9 @@ class HedgedRequest:
         if candidate is None or candidate.node_id in tried:
             return
         is_last_resort = all(attempt.is_orphaned for attempt in (first, *self._in_flight))
-        if endpoint.view.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
+        if endpoint.service.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
             return  # Unhealthy instances are only used as a last resort.
-        if not retry_state.hedge(now, endpoint.view.budget):
+        if not retry_state.hedge(now, endpoint.service.budget):
             return
         endpoint.retries += 1
         call.attempt += 1

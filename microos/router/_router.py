@@ -108,13 +108,13 @@ class Router(Handle):
         with shared_state.lock:
             earlier = () if after is None else (*after._earlier, after)
             if after is None:
-                endpoint.view.budget.record_call(now)
+                endpoint.service.budget.record_call(now)
             else:
                 retry = endpoint.policy.retry
                 if (
                     retry is None
                     or len(earlier) >= retry.attempts
-                    or not endpoint.view.budget.take(now, retry.budget)
+                    or not endpoint.service.budget.take(now, retry.budget)
                 ):
                     raise UnavailableError(
                         f"the request to {service!r} was not retried: the retry limit or retry "
@@ -123,7 +123,7 @@ class Router(Handle):
                     )
                 endpoint.retries += 1
             tried = {choice.instance.node: False for choice in earlier}
-            only = endpoint.view.select(None, key, {}, self._routing.random)
+            only = endpoint.service.select(None, key, {}, self._routing.random)
             best = endpoint.choose(now, key, only, tried=tried)
             assert best is not None  # None is only returned if `declined` is non-empty.
             return SelectedInstance(endpoint, best, self._clock, earlier)

@@ -27,8 +27,8 @@ from microos.router._policy import Policy
 from microos.router._reports import FailureReports
 from microos.router._selection import InstanceSelector
 from microos.router._split import SplitOutcomes, TrafficSplit
+from microos.router._state import RoutedEndpoint, RoutedService
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
-from microos.router._view import EndpointView, ServiceView
 
 LOCK_TIMEOUT = 0.1
 """Seconds that a membership change waits for another thread to release the routing state."""
@@ -57,8 +57,8 @@ class Routing:
         self.clock = kernel.runtime.clock
         self.random = kernel.runtime.random("router")
         self._policies: dict[str, Policy] = {"*": Policy()}
-        self._services: dict[str, ServiceView] = {}
-        self._endpoints: dict[str, EndpointView] = {}
+        self._services: dict[str, RoutedService] = {}
+        self._endpoints: dict[str, RoutedEndpoint] = {}
         self._known: dict[str, None] = {}
         self._splits: dict[str, TrafficSplit] = {}
         self._zone = zone
@@ -164,8 +164,8 @@ class Routing:
             ),
             instances=tuple(
                 statistics
-                for _, view in sorted(self._services.items())
-                for statistics in _instances(view, now)
+                for _, service in sorted(self._services.items())
+                for statistics in _instances(service, now)
             ),
         )
 
@@ -182,11 +182,11 @@ class Routing:
 
     def missing_services(self, since: float) -> list[str]:
         """Return the services without instances that this node has tried to call since then."""
-        views = sorted(self._services.items())
+        services = sorted(self._services.items())
         return [
             name[: limits.SERVICE_NAME_LENGTH]  # Callers may use names that no service can have.
-            for name, view in views
-            if view.missed_at > since and not view.instances
+            for name, service in services
+            if service.missed_at > since and not service.instances
         ]
 
     def set_splits(self, splits: Mapping[str, Mapping[str, float]]) -> None:
@@ -201,8 +201,8 @@ class Routing:
             if split is None or split.shares != shares:
                 split = TrafficSplit(name, shares)
             self._splits[name] = split
-        for view in self._services.values():
-            view.splits = self._splits_for(view.service)
+        for service in self._services.values():
+            service.splits = self._splits_for(service.name)
 
     def _splits_for(self, service: str) -> tuple[TrafficSplit, ...]:
         matching = (split for split in self._splits.values() if split.service == service)
@@ -232,67 +232,67 @@ class Routing:
             self._callers_in_zone = max(1, zones.count(self._zone)) / max(1, in_region)
         others = [member for member in alive if member.node_id != self._kernel.node_id]
         self._reports.read(others)
-        for view in self._services.values():
-            self._update(view)
+        for service in self._services.values():
+            self._update(service)
 
-    def _update(self, view: ServiceView) -> None:
+    def _update(self, service: RoutedService) -> None:
         # Don't stall gossip while a slow signal handler has interrupted the lock's holder.
         if not shared_state.lock.acquire(timeout=LOCK_TIMEOUT):
-            self.clock.call_at(self.clock.now() + 10 * LOCK_TIMEOUT, partial(self._update, view))
+            self.clock.call_at(self.clock.now() + 10 * LOCK_TIMEOUT, partial(self._update, service))
             return
         try:
-            self._sync(view)
+            self._sync(service)
         finally:
             shared_state.lock.release()
 
-    def _sync(self, view: ServiceView) -> None:
-        instances = self._discovery.instances(view.service)
-        view.sync(
+    def _sync(self, service: RoutedService) -> None:
+        instances = self._discovery.instances(service.name)
+        service.sync(
             instances,
             self._callers,
-            failing=self._reports.failing(view.service, [i.node for i in instances]),
+            failing=self._reports.failing(service.name, [i.node for i in instances]),
             zone=self._zone,
             callers_in_zone=self._callers_in_zone,
         )
 
-    def endpoint(self, name: str) -> EndpointView:
-        """Return an endpoint's view, creating it on first use.
+    def endpoint(self, name: str) -> RoutedEndpoint:
+        """Return an endpoint's routing state, creating it on first use.
 
         Raises:
             ValueError: If the name lacks a service or function part.
         """
         endpoint = self._endpoints.get(name) or self._create_endpoint(name)
-        if not endpoint.view.was_known:
-            endpoint.view.reason = self._kernel.readiness.reason()
+        if not endpoint.service.was_known:
+            endpoint.service.reason = self._kernel.readiness.reason()
         return endpoint
 
-    def _create_endpoint(self, name: str) -> EndpointView:
-        service, _, function = name.rpartition(".")
-        if not service or not function:
+    def _create_endpoint(self, name: str) -> RoutedEndpoint:
+        service_name, _, function = name.rpartition(".")
+        if not service_name or not function:
             raise ValueError(f"{name!r} is not a valid endpoint name; use SERVICE.FUNCTION")
         self._evict_idle_endpoint()
-        view = self._services.get(service)
-        if view is None:
-            view = self._services[service] = ServiceView(
-                service, self._kernel.node_id, self.random, self._attempts
+        service = self._services.get(service_name)
+        if service is None:
+            service = self._services[service_name] = RoutedService(
+                service_name, self._kernel.node_id, self.random, self._attempts
             )
-            view.was_known = service in self._known
-            view.services = self._known
-            view.balancer.on_failing = partial(
-                self._kernel.tasks.portal.marshal(self._reports.add), service
+            service.was_known = service_name in self._known
+            service.services = self._known
+            service.balancer.on_failing = partial(
+                self._kernel.tasks.portal.marshal(self._reports.add), service_name
             )
-            view.splits = self._splits_for(service)
-            self._update(view)
+            service.splits = self._splits_for(service_name)
+            self._update(service)
         observe = partial(self._kernel.tasks.portal.marshal(self._kernel.telemetry.emit), "router")
-        endpoint = EndpointView(
+        endpoint = RoutedEndpoint(
             name,
-            view,
+            service,
             self._policy(name),
             self.random,
             observe,
             is_always_spread=name in self._always_spread,
         )
-        self._endpoints[name] = view.endpoints[name] = endpoint
+        self._endpoints[name] = service.endpoints[name] = endpoint
         return endpoint
 
     def _evict_idle_endpoint(self) -> None:
@@ -306,9 +306,9 @@ class Routing:
                 "concurrently; wait for in-flight calls to complete",
                 reason="count",
             )
-        del self._endpoints[idle.name], idle.view.endpoints[idle.name]
-        if not idle.view.endpoints:
-            del self._services[idle.view.service]
+        del self._endpoints[idle.name], idle.service.endpoints[idle.name]
+        if not idle.service.endpoints:
+            del self._services[idle.service.name]
 
     def _policy(self, name: str) -> Policy:
         """Return the policy for the most specific matching pattern."""
@@ -319,28 +319,29 @@ class Routing:
         """Assert all invariants."""
         assert len(self._endpoints) <= limits.ROUTER_ENDPOINTS
         assert len(self._known) <= limits.ROUTER_SERVICES
-        assert sum(len(view.endpoints) for view in self._services.values()) == len(self._endpoints)
-        for view in self._services.values():
+        endpoint_count = sum(len(service.endpoints) for service in self._services.values())
+        assert endpoint_count == len(self._endpoints)
+        for service in self._services.values():
             with shared_state.lock:
-                view.check()
+                service.check()
 
 
-def _instances(view: ServiceView, now: float) -> list[InstanceStatistics]:
+def _instances(service: RoutedService, now: float) -> list[InstanceStatistics]:
     with shared_state.lock:
         return [
             InstanceStatistics(
-                service=view.service,
+                service=service.name,
                 node=candidate.node_id,
                 in_flight=candidate.in_flight,
                 suspect=candidate.is_gossip_suspect or now < candidate.suspect_until,
                 breakers={
                     endpoint.name: endpoint.circuits.states()[candidate.node_id]
-                    for _, endpoint in sorted(view.endpoints.items())
+                    for _, endpoint in sorted(service.endpoints.items())
                     if endpoint.circuits is not None
                     and candidate.node_id in endpoint.circuits.states()
                 },
             )
             for candidate in sorted(
-                view.balancer.candidates, key=lambda candidate: candidate.node_id
+                service.balancer.candidates, key=lambda candidate: candidate.node_id
             )
         ]

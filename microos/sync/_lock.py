@@ -202,7 +202,7 @@ class Sync(Handle):
         self._watches = WatchRegistry()
         """The open `watch_leader` iterators, by election name."""
         self._leaders = self._table.leaders() if kernel.local.is_untrusted else {}
-        """On an untrusted client, the leaders in the previous view."""
+        """On an untrusted client, the leaders in the previous projection."""
         kernel.access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
 
@@ -452,7 +452,7 @@ class Sync(Handle):
         """Return the watched elections whose leader may have changed with the restored state."""
         if not self._kernel.local.is_untrusted:
             return list(self._watches)
-        # An untrusted client restores a view whenever any lock in it changes.
+        # An untrusted client restores a projection whenever any lock in it changes.
         before, self._leaders = self._leaders, self._table.leaders()
         return [name for name in self._watches if before.get(name) != self._leaders.get(name)]
 

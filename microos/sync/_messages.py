@@ -42,7 +42,7 @@ class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
     time: Annotated[int, Meta(ge=0)] = 0
     """The current time on the owner's node, in microseconds of Unix time."""
     client_id: str = ""
-    """The owner's node ID if it is an untrusted client, whose view must include its own claims."""
+    """The node ID of an untrusted owner, whose projection must include its own claims."""
     host: Annotated[str, Meta(max_length=limits.LABEL_LENGTH)] = ""
     """The name of the owner's machine."""
     pid: Annotated[int, Meta(ge=0)] = 0

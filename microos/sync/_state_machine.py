@@ -72,7 +72,7 @@ from microos.sync._messages import (
 
 NUMBER = 1
 
-VIEW_AUDIT_RECORDS = 100
+PROJECTION_AUDIT_RECORDS = 100
 """The number of audit records that an untrusted client receives, if it may read them."""
 
 _Key = tuple[str, str]
@@ -147,7 +147,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         """The owners that most recently lost a lock by force, each with its `client_id`.
 
         A waiter whose node skips both the grant and the forced release, because it restores a
-        snapshot or a view, would otherwise keep waiting forever.
+        snapshot or a projection, would otherwise keep waiting forever.
         """
         self.audit = AuditTrail(limits.FORCED_RELEASES)
         self.granted_at = 0
@@ -444,7 +444,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 f"join token doesn't allow the service {service!r}",
             )
 
-    def view(self, access: Authorizer) -> _LockTableSnapshot:
+    def projection(self, access: Authorizer) -> _LockTableSnapshot:
         """Return the locks that a client may read, and its own leases on the others."""
         client_id, locks = current_client(), []
         for key, lock in self._locks.items():
@@ -458,11 +458,11 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         last_token = max((owner.number for lock in locks for owner in lock.owners), default=0)
         revoked = tuple(each for each in self._revoked.items() if each[1] == client_id)
         may_audit = bool(self._revoked) and access.has_scope("audit", ADMIN_READ)
-        audit = self.audit.tail(VIEW_AUDIT_RECORDS) if may_audit else None
+        audit = self.audit.tail(PROJECTION_AUDIT_RECORDS) if may_audit else None
         return _LockTableSnapshot(FencingToken(last_token), tuple(locks), revoked, audit)
 
     def is_urgent_for(self, client_id: str) -> bool:
-        """Only waiters are in a hurry, and a view per client and handover would be expensive."""
+        """Only waiters are in a hurry, and a projection per client and handover is expensive."""
         queues = (lock.waiters.values() for lock in self._locks.values() if lock.waiters)
         return any(waiter.client_id == client_id for queue in queues for waiter in queue)
 

@@ -83,7 +83,7 @@ class TaskAuditStateMachine(TypedStateMachine[AuditTaskAction, TaskActionAudited
         if command.actor not in (access.actor(), client.source):
             access.reject(resource, "its audit record names another author")
 
-    def view(self, access: Authorizer) -> AuditSnapshot:
+    def projection(self, access: Authorizer) -> AuditSnapshot:
         may_audit = access.has_scope("audit", ADMIN_READ)
         return self.audit.tail(CLIENT_RECORDS if may_audit else 0)
 

@@ -116,9 +116,11 @@ def cluster(
                     machine.adapter_factory = partial(_front_end_of, machine, loop)
             failures: list[BaseException] = []
 
-            async def run_test(view: Any) -> None:
+            async def run_test(test_cluster: Any) -> None:
                 try:
-                    await test(*arguments[:position], view, *arguments[position:], **options)
+                    await test(
+                        *arguments[:position], test_cluster, *arguments[position:], **options
+                    )
                 except (trio.Cancelled, GeneratorExit):
                     raise
                 # This includes the outcomes of `pytest.fail` and `pytest.skip`, which aren't errors
@@ -132,8 +134,8 @@ def cluster(
                 if for_test == "trio":
                     await run_test(nodes)
                 else:
-                    view = AsyncioCluster(nodes, loop)
-                    await view._front_end.adapt(run_test)(view)
+                    asyncio_cluster = AsyncioCluster(nodes, loop)
+                    await asyncio_cluster._front_end.adapt(run_test)(asyncio_cluster)
                 loop.cancel_tasks(None)
                 if failures and isinstance(failures[0], Exception):
                     raise failures[0]  # It takes precedence over failures while the nodes stop.

@@ -513,9 +513,10 @@ SCOPE_ONLY = """
     ring.force_remove members status doctor policy.list policy.allow policy.deny policy.remove
     policy.mode policy.explain policy.denials services instances changes schema routes explain
     metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
-    config.validate view.cluster view.overview view.metrics view.changes view.service_map
-    view.findings view.application_metrics kv.move
-    view.services view.service view.nodes view.raft forget.service forget.node prometheus.targets
+    config.validate dashboard.cluster dashboard.overview dashboard.metrics
+    dashboard.changes dashboard.service_map dashboard.findings dashboard.application_metrics kv.move
+    dashboard.services dashboard.service dashboard.nodes dashboard.raft
+    forget.service forget.node prometheus.targets
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""
 

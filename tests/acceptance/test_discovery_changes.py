@@ -42,7 +42,7 @@ class Follower:
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.number = number
         self.node = cluster[number]
-        self.view: dict[str, Instance] = {}
+        self.instances: dict[str, Instance] = {}
         self.kinds: dict[str, list[str]] = {}
         """The kinds of change reported for each instance name, excluding the initial listing."""
         cluster.start_soon(self._run)
@@ -54,10 +54,10 @@ class Follower:
                     self.kinds.setdefault(change.name, []).append(change.kind)
                 known = change.before or change.after
                 assert known is not None
-                assert self.view.get(known.node) == change.before
-                self.view.pop(known.node, None)
+                assert self.instances.get(known.node) == change.before
+                self.instances.pop(known.node, None)
                 if change.after is not None:
-                    self.view[known.node] = change.after
+                    self.instances[known.node] = change.after
 
 
 @pytest.mark.seeds(1)
@@ -133,7 +133,7 @@ def test_applying_all_changes_gives_the_list_after_any_faults(seed: int) -> None
         assert all(node.discovery.instances("orders") == found for node in cluster.nodes)
         for follower in followers:
             if follower.node in cluster.nodes:
-                assert sorted(follower.view.values(), key=lambda i: i.node) == [*found]
+                assert sorted(follower.instances.values(), key=lambda i: i.node) == [*found]
 
         # Every other node reports a crash as a single removal.
         before = {

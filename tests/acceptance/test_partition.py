@@ -112,7 +112,7 @@ def test_both_sides_of_a_partition_work_as_documented_and_then_converge() -> Non
 
 def agree(cluster: Cluster) -> bool:
     """Return whether all nodes have the same members, config, events, rules and values."""
-    views = [
+    states = [
         (
             {member.name: member.state.name for member in node.members()},
             [node.config.read(name) for name in node.config.paths()],
@@ -126,4 +126,6 @@ def agree(cluster: Cluster) -> bool:
     for core in cores:
         for slot in core.ring.slots_of(core.me):
             digests.setdefault(slot, set()).add(core.replica.store.digest(slot))
-    return all(view == views[0] for view in views) and all(len(d) == 1 for d in digests.values())
+    return all(state == states[0] for state in states) and all(
+        len(d) == 1 for d in digests.values()
+    )

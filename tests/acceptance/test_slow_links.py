@@ -139,7 +139,7 @@ def test_a_promoted_observer_needs_one_snapshot_however_long_it_takes() -> None:
     run_cluster(scenario, 3, first=1, seeds=1, settings=settings)
 
 
-def test_an_untrusted_client_catches_up_with_its_views() -> None:
+def test_an_untrusted_client_catches_up_with_its_projections() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
         await fill_config(cluster)

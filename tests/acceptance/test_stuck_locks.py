@@ -92,7 +92,7 @@ def test_an_untrusted_client_can_be_evicted_but_cannot_evict() -> None:
                 await client._kernel.log.execute(LockStateMachine, command, timeout=5.0)
             assert not [*client.sync._state_machine.audit]
 
-        # The client's next view shows neither the grant nor the release, but it must not hang.
+        # The next projection shows neither the grant nor the release, but the client must not hang.
         first = await held(cluster, cluster[0], "queue")
         waiter = Holder(cluster, orders, "queue", wait=math.inf)
         await cluster.wait_until(lambda: bool(cluster[0].sync.waiters("queue")), 5.0)
@@ -104,7 +104,7 @@ def test_an_untrusted_client_can_be_evicted_but_cannot_evict() -> None:
         await cluster[0].sync.force_release(skipped.name, skipped.token)
         await cluster.sleep(2.0)
         handlers[number] = on_event
-        await held(cluster, orders, "next view")
+        await held(cluster, orders, "next projection")
         await cluster.wait_until(lambda: waiter.token > skipped.token, 5.0)
 
     run(scenario, ["lock.write/*"])

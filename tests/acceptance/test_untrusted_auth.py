@@ -85,7 +85,8 @@ def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -
         await start(cluster)
         member, client = cluster[0], cluster[3]
         auth, logins = client.auth, client.auth.logins
-        assert [*auth._state_machine.accounts] == ["site"]  # The view already reflects its token.
+        # The projection already reflects its token.
+        assert [*auth._state_machine.accounts] == ["site"]
         secret = await member.auth.accounts.create(
             "shop", redirects=[REDIRECT], login_scopes=["read"]
         )

@@ -124,8 +124,12 @@ def test_a_contended_lock_is_handed_over_immediately_but_batched_for_other_clien
         for number in (1, 2, 3):
             await join_client(cluster, number)
         state_machine: Any = cluster[0].sync._state_machine
-        view, views, clock = state_machine.view, Counter[str](), cluster[0]._kernel.runtime.clock
-        state_machine.view = lambda access: views.update([current_client()]) or view(access)
+        projection = state_machine.projection
+        projections = Counter[str]()
+        clock = cluster[0]._kernel.runtime.clock
+        state_machine.projection = lambda access: (
+            projections.update([current_client()]) or projection(access)
+        )
 
         async def contend(number: int) -> None:
             for _ in range(25):
@@ -139,6 +143,6 @@ def test_a_contended_lock_is_handed_over_immediately_but_batched_for_other_clien
         intervals = (clock.now() - started) / BATCH_INTERVAL
 
         assert intervals < 15
-        assert 0 < views[cluster[3].id] <= 2 * intervals  # Other changes also end a batch.
+        assert 0 < projections[cluster[3].id] <= 2 * intervals  # Other changes also end a batch.
 
     run(scenario, 4)

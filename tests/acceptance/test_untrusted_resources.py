@@ -119,7 +119,9 @@ def test_config_is_readable_and_writable_only_where_the_rules_allow() -> None:
             assert (await anext(limits)).value is None
             await orders.config.set("shop.password", "swordfish", secret=True)
             await anext(limits)
-            await orders.config.set("stock", 1)  # This changes the view, but not the document.
+            await orders.config.set(
+                "stock", 1
+            )  # This changes the projection, but not the document.
             await cluster.sleep(0.5)
             await member.config.set("shop.limit", 5)
             assert (await anext(limits)).value == 5
@@ -194,7 +196,7 @@ def test_only_clients_that_may_read_a_document_see_and_veto_proposals() -> None:
     run(scenario, ["config.read/shop"])
 
 
-def test_locks_work_from_views_and_only_where_the_rules_allow() -> None:
+def test_locks_work_from_projections_and_only_where_the_rules_allow() -> None:
     terms: list[int] = []
     service = Service("orders")
 

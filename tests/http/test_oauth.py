@@ -41,7 +41,7 @@ from tests.proc.processes import CLUSTER, Processes, eventually
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
 SHOP = "https://shop.example/callback"
-PAGE = "http://localhost:8000/?view=orders"
+PAGE = "http://localhost:8000/?tab=orders"
 PASSWORD = "correct horse"
 VERIFIER = "v" * 43
 ANNS_SCOPES = ["orders:read", "microos:admin"]

@@ -158,7 +158,7 @@ def test_a_replaced_voter_stays_down_only_if_it_had_a_data_directory(is_durable:
         assert [(each.name, each.since) for each in cluster[0].monitor.nodes()][2:] == down
         assert await findings(cluster, 0, "node_down") == [("n2", "critical")]
         kernel = cluster[0]._kernel
-        for name in ("members", "view.nodes"):
+        for name in ("members", "dashboard.nodes"):
             caller = AdminCaller(cluster[0], kernel.runtime.clock, kernel.access, 5.0, "")
             rows = await operations()[name].invoke(caller, {})
             assert [row.name for row in rows if row.state == "dead"] == ["n2"]

@@ -34,7 +34,7 @@ def shop(customer: int) -> None:
         item = f"{customer}-{number}"
         started = time.monotonic()
         is_acknowledged = post("/orders", {"item": item})
-        has_succeeded = is_acknowledged and post(f"/views/{item}", None)
+        has_succeeded = is_acknowledged and post(f"/visits/{item}", None)
         outcome = [started, time.monotonic(), item if is_acknowledged else "", has_succeeded]
         os.write(1, f"{json.dumps(outcome)}\n".encode())
         time.sleep(THINK_TIME)

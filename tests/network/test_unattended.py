@@ -57,9 +57,9 @@ def sync_or_fail(*arguments, **options):
 platform.sync_file = sync_or_fail
 
 
-@app.post("/views/{item}")
-async def view(item: str, node: NodeDep) -> int:
-    return await node.kv.bucket("views", int).incr(item)
+@app.post("/visits/{item}")
+async def visit(item: str, node: NodeDep) -> int:
+    return await node.kv.bucket("visits", int).incr(item)
 
 
 @app.get("/shelves")

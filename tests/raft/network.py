@@ -94,7 +94,7 @@ def core(
 
 
 def follower(raft: Raft, name: str) -> FollowerProgress:
-    """Return a leader's view of the log of one member."""
+    """Return what a leader knows about the log of one member."""
     assert raft.leadership is not None
     return raft.leadership.replication.progress[NodeId(name)]
 

@@ -1,10 +1,10 @@
 """A queueing model of callers and instances in virtual time, which runs the real routing code.
 
-Each caller has its own `ServiceView` and `EndpointView`, like a node. An instance has c workers and
-one queue, first in first out. Calls arrive as a Poisson process, spread evenly over the
-callers. The demand of a call is N(10 ms, 10 ms), redrawn until positive, and its service time
-is the demand / the speed of the instance. The network delays each message by 0.25 ms. Calls
-have a deadline of 1 s, and expired ones are not started. The seed determines everything.
+Each caller has its own `RoutedService` and `RoutedEndpoint`, like a node. An instance has c workers
+and one queue, first in first out. Calls arrive as a Poisson process, spread evenly over the
+callers. The demand of a call is N(10 ms, 10 ms), redrawn until positive, and its service time is
+the demand / the speed of the instance. The network delays each message by 0.25 ms. Calls have a
+deadline of 1 s, and expired ones are not started. The seed determines everything.
 
     arrival ─▶ choose, begin ─ 0.25 ms ─▶ queue ─▶ worker ─ 0.25 ms ─▶ response or failure
 
@@ -24,7 +24,7 @@ from microos._telemetry.distribution import nearest_rank
 from microos.discovery._instance import Instance
 from microos.errors import CircuitOpenError, UnavailableError, UncertainError
 from microos.router._policy import Policy
-from microos.router._view import EndpointView, RoutedAttempt, ServiceView
+from microos.router._state import RoutedAttempt, RoutedEndpoint, RoutedService
 from microos.rpc.messages import LoadReport
 
 DEMAND = 0.010
@@ -103,14 +103,14 @@ class Model:
         self._order = count()
         self.callers = [self._caller(f"{seed}/{n}", policy or Policy()) for n in range(callers)]
         for endpoint in self.callers:
-            endpoint.view.sync([instance(n) for n in range(instances)], callers)
+            endpoint.service.sync([instance(n) for n in range(instances)], callers)
         self._schedule(0.0, self._arrive)
 
-    def _caller(self, name: str, policy: Policy) -> EndpointView:
+    def _caller(self, name: str, policy: Policy) -> RoutedEndpoint:
         generator = random.Random(name)
-        view = ServiceView("shop", name, generator)
-        endpoint = EndpointView("shop.buy", view, policy, generator, self.diagnostics.append)
-        view.endpoints["shop.buy"] = endpoint
+        service = RoutedService("shop", name, generator)
+        endpoint = RoutedEndpoint("shop.buy", service, policy, generator, self.diagnostics.append)
+        service.endpoints["shop.buy"] = endpoint
         return endpoint
 
     def run(self, until: float) -> None:
@@ -123,7 +123,7 @@ class Model:
             self.now, _, event = heapq.heappop(self._events)
             event()
         for endpoint in self.callers:
-            endpoint.view.check()
+            endpoint.service.check()
 
     def share(self, number: int) -> float:
         """Return the fraction of calls that an instance received."""

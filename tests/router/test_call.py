@@ -28,7 +28,7 @@ from microos.router._budget import RESERVE
 from microos.router._call import HandlerDeadline, current_deadline
 from microos.router._middleware import OutgoingCall, middleware
 from microos.router._router import Router
-from microos.router._view import SUGGESTION_CANDIDATES_MAX
+from microos.router._state import SUGGESTION_CANDIDATES_MAX
 from microos.rpc.messages import LoadReport, ResponseFrame
 from tests.router.fake import (
     LOAD,

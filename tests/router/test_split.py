@@ -15,25 +15,25 @@ from microos.router._explain import rank
 from microos.router._policy import Policy
 from microos.router._selection import ANY, InstanceSelector
 from microos.router._split import TrafficSplit
-from microos.router._view import EndpointView, ServiceView
+from microos.router._state import RoutedEndpoint, RoutedService
 from tests.router.model import instance
 
 KEYS = [f"user-{number}" for number in range(10_000)]
 
 
-def endpoint_with(*versions: str, seed: int = 0) -> EndpointView:
-    """Return the view of an endpoint with one instance of each version."""
+def endpoint_with(*versions: str, seed: int = 0) -> RoutedEndpoint:
+    """Return the routing state of an endpoint with one instance of each version."""
     generator = random.Random(seed)
-    view = ServiceView("shop", "me", generator)
-    view.sync(
+    service = RoutedService("shop", "me", generator)
+    service.sync(
         [
             Instance("shop", version, found.node, found.name, "127.0.0.1:1", {}, (), "alive")
             for version, found in zip(versions, map(instance, range(len(versions))), strict=True)
         ],
         callers=1,
     )
-    endpoint = EndpointView("shop.buy", view, Policy(), generator, lambda _: None)
-    view.endpoints["shop.buy"] = endpoint
+    endpoint = RoutedEndpoint("shop.buy", service, Policy(), generator, lambda _: None)
+    service.endpoints["shop.buy"] = endpoint
     return endpoint
 
 
@@ -81,12 +81,12 @@ def test_a_call_that_selects_instances_leaves_those_of_other_calls_unchanged(
             assert selection.fallback is None
             continue
         assert found is not None
-        matches = selection.includes(endpoint.view.instances[found.node_id])
+        matches = selection.includes(endpoint.service.instances[found.node_id])
         assert matches or (selection.fallback and not endpoint.selected(selection))
         calls += 1
 
     assert endpoint.candidates is before
-    assert endpoint.view.balancer.candidates == before
+    assert endpoint.service.balancer.candidates == before
     picked = {endpoint.choose(0.0, tried={}, declined={}) for _ in range(100)}
     assert picked == set(before)
 
@@ -104,14 +104,14 @@ def test_a_split_call_falls_back_to_any_version_and_a_selected_one_fails() -> No
 
 def test_a_split_call_avoids_a_version_whose_checks_fail() -> None:
     endpoint = endpoint_with("1", "2")
-    old, new = endpoint.view.instances.values()
-    endpoint.view.sync([old, msgspec.structs.replace(new, health="critical")], callers=1)
+    old, new = endpoint.service.instances.values()
+    endpoint.service.sync([old, msgspec.structs.replace(new, health="critical")], callers=1)
 
     only = InstanceSelector(version="2", fallback=ANY)
     found = endpoint.choose(0.0, only=only, tried={}, declined={})
 
     assert found is not None
-    assert endpoint.view.instances[found.node_id].version == "1"
+    assert endpoint.service.instances[found.node_id].version == "1"
 
 
 def test_a_retry_of_a_split_call_may_leave_its_version() -> None:
@@ -123,28 +123,28 @@ def test_a_retry_of_a_split_call_may_leave_its_version() -> None:
     second = endpoint.choose(0.0, only=only, tried={first.node_id: False}, declined={})
 
     assert second is not None
-    assert endpoint.view.instances[second.node_id].version == "1"
+    assert endpoint.service.instances[second.node_id].version == "1"
 
 
 def test_a_retry_does_not_reach_a_version_without_calls_while_another_is_usable() -> None:
     endpoint = endpoint_with("1", "2")
-    old, new = endpoint.view.instances.values()
+    old, new = endpoint.service.instances.values()
     only = TrafficSplit("shop", {"2": 0.0}).choose(None, random.Random(1))
 
     def second() -> str:
         found = endpoint.choose(0.0, only=only, tried={old.node: False}, declined={})
         assert found is not None
-        return endpoint.view.instances[found.node_id].version
+        return endpoint.service.instances[found.node_id].version
 
     assert second() == "1"
-    endpoint.view.sync([msgspec.structs.replace(old, health="critical"), new], callers=1)
+    endpoint.service.sync([msgspec.structs.replace(old, health="critical"), new], callers=1)
     assert second() == "2"
 
 
 @pytest.mark.parametrize(("share", "best"), [(0.1, "1"), (0.9, "2")])
 def test_instances_of_the_version_with_most_calls_rank_first(share: float, best: str) -> None:
     endpoint = endpoint_with("1", "2")
-    endpoint.view.splits = (TrafficSplit("shop", {"2": share}),)
+    endpoint.service.splits = (TrafficSplit("shop", {"2": share}),)
 
     first, last = [row.ranked for row in rank(endpoint, 0.0)]
 

@@ -110,12 +110,12 @@ def main() -> None:
     for task in (in_thread, in_child):
         ids[task.__name__] = node.tasks.enqueue(task, url).result(timeout=PATIENCE)
 
-    def view(environment: Any, start_response: Any) -> list[bytes]:
+    def wsgi_app(environment: Any, start_response: Any) -> list[bytes]:
         start_response("200 OK", [])
         return [work(url).encode()]
 
     def request() -> str:
-        app = microos.trace.WsgiTracingMiddleware(view)
+        app = microos.trace.WsgiTracingMiddleware(wsgi_app)
         return b"".join(app({"REQUEST_METHOD": "GET", "PATH_INFO": "/"}, print)).decode()
 
     ids["request"] = request()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from microos._admin.registry import AdminCaller, view
+from microos._admin.registry import AdminCaller, http_operation
 from microos._node.internals import features_of
 
 if TYPE_CHECKING:
@@ -58,7 +58,9 @@ class ApplicationMetrics(Struct):
     missing: tuple[str, ...]
 
 
-@view("view.application_metrics", "GET /metrics/application", scope="microos:metrics:read")
+@http_operation(
+    "dashboard.application_metrics", "GET /metrics/application", scope="microos:metrics:read"
+)
 async def application_metrics(node: Node, *, caller: AdminCaller) -> ApplicationMetrics:
     """Return the application's own metrics, summed across the cluster and for each instance."""
     from microos.metrics._reports import MetricRequest

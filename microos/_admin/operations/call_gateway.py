@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from microos._admin.operations.service_statistics import signature_of
 from microos._admin.parameters import EndpointName
-from microos._admin.registry import AdminCaller, view
+from microos._admin.registry import AdminCaller, http_operation
 from microos._base import limits
 from microos._node.internals import features_of
 from microos._security.access import current_identity
@@ -37,7 +37,9 @@ class CallOutcome(Struct):
     trace_id: str
 
 
-@view("call.collect", "POST /calls/{endpoint}", scope="microos:service:write", resource="call")
+@http_operation(
+    "call.collect", "POST /calls/{endpoint}", scope="microos:service:write", resource="call"
+)
 async def call(
     node: Node,
     endpoint: EndpointName,

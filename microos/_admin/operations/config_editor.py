@@ -11,7 +11,7 @@ from microos._admin.cluster_view import milliseconds
 from microos._admin.operations.config import Path
 from microos._admin.output import project
 from microos._admin.parameters import Json, Version
-from microos._admin.registry import view
+from microos._admin.registry import http_operation
 from microos.errors import RejectedError
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class DocumentValidation(Struct):
     errors: list[microos.config.ConfigErrorDetail]
 
 
-@view(
+@http_operation(
     "config.documents",
     "GET /config",
     scope="microos:config:read",
@@ -69,7 +69,7 @@ async def list_documents(node: Node) -> list[DocumentSummary]:
     ]
 
 
-@view(
+@http_operation(
     "config.document",
     "GET /config/{path}",
     scope="microos:config:read",
@@ -90,7 +90,7 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
     return DocumentHistory(name, effective.version, value, history, merged)
 
 
-@view(
+@http_operation(
     "config.validate",
     "POST /config/{path}/validate",
     scope="microos:config:read",

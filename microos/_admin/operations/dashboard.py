@@ -25,7 +25,7 @@ from microos._admin.cluster_view import (
     repeat_points,
     worst_level,
 )
-from microos._admin.registry import AdminCaller, view
+from microos._admin.registry import AdminCaller, http_operation
 from microos._base.limits import RING_SLOTS
 from microos._base.version import microos_version
 from microos._node.internals import features_of
@@ -93,8 +93,8 @@ class ClusterSummary(Struct):
     """The level of everything that has a finding, by the kind of subject and then by name."""
 
 
-@view(
-    "view.cluster",
+@http_operation(
+    "dashboard.cluster",
     "GET /cluster",
     scope="microos:node:read",
     resource="status",
@@ -138,7 +138,7 @@ def _console_user() -> ConsoleUser:
     return ConsoleUser(None, [])
 
 
-@view("view.findings", "GET /findings", scope="microos:node:read", resource="doctor")
+@http_operation("dashboard.findings", "GET /findings", scope="microos:node:read", resource="doctor")
 async def list_findings(node: Node) -> list[Finding]:
     """Return the cluster's current problems, most urgent first, as `microos doctor` does."""
     return await node.monitor.findings()
@@ -226,8 +226,8 @@ class ClusterOverview(Struct):
     events: list[EventNotice]
 
 
-@view(
-    "view.overview",
+@http_operation(
+    "dashboard.overview",
     "GET /overview",
     scope="microos:node:read",
     resource="history",
@@ -312,7 +312,7 @@ def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
     return [ChartAnnotation(milliseconds(each.time), f"config {each.target}") for each in changes]
 
 
-@view("view.metrics", "GET /metrics", scope="microos:node:read", resource="history")
+@http_operation("dashboard.metrics", "GET /metrics", scope="microos:node:read", resource="history")
 async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterCharts:
     """Return charts of calls, the KV store, CPU usage and Raft commits."""
     from statistics import median
@@ -345,7 +345,9 @@ async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> Clus
     return ClusterCharts(cluster.now - 1000 * span, cluster.now, drawn, annotations_of(cluster))
 
 
-@view("view.changes", "GET /changes", scope="microos:node:read", resource="status", readers=64)
+@http_operation(
+    "dashboard.changes", "GET /changes", scope="microos:node:read", resource="status", readers=64
+)
 async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[list[str]]:
     """Stream change notifications, so that clients know which API resources to refetch.
 

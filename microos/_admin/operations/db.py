@@ -19,7 +19,7 @@ from microos._admin.cluster_view import (
 )
 from microos._admin.output import if_empty, json_text, table, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
-from microos._admin.registry import GROUPS, AdminCaller, operation, view
+from microos._admin.registry import GROUPS, AdminCaller, http_operation, operation
 from microos._base import limits
 from microos.errors import MicroosError
 
@@ -254,7 +254,7 @@ class DatabaseTraffic(CallRates):
     nodes: list[microos.db.ServedBy]
 
 
-@view("db.traffic", "GET /databases", scope="microos:db:read", resource="db")
+@http_operation("db.traffic", "GET /databases", scope="microos:db:read", resource="db")
 async def list_traffic(
     node: Node, span: Period = 900, *, caller: AdminCaller
 ) -> list[DatabaseTraffic]:
@@ -275,7 +275,9 @@ class RecordPage(Struct):
     """The `after` value for the next page, or an empty string if this is the last page."""
 
 
-@view("db.page", "GET /databases/{database}/{table}", scope="microos:db:read", resource="db.search")
+@http_operation(
+    "db.page", "GET /databases/{database}/{table}", scope="microos:db:read", resource="db.search"
+)
 async def read_page(
     node: Node, database: DatabaseName, table: TableName, after: str = "", *, timeout: float
 ) -> RecordPage:

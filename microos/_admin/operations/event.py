@@ -20,7 +20,7 @@ from microos._admin.parameters import (
     UnixTime,
     parse_label,
 )
-from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
+from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._base import limits
 from microos._telemetry.log_record import escape_for_terminal, format_value
 from microos.errors import RejectedError, UnavailableError, UncertainError
@@ -463,7 +463,7 @@ async def discard(node: Node, group: GroupName, *, timeout: float) -> DeadLetter
     return DeadLettersDiscarded(await node.events.discard(group, timeout=timeout))
 
 
-@view(
+@http_operation(
     "event.retry_topic",
     "POST /streams/{topic}/retry",
     scope="microos:event:write",
@@ -555,7 +555,7 @@ class NewEvent(Struct):
     metadata: dict[str, str]
 
 
-@view(
+@http_operation(
     "event.batch",
     "POST /events",
     scope="microos:event:write",
@@ -606,7 +606,7 @@ class TopicList(Struct):
     """The consumer groups that don't subscribe to any of these topics."""
 
 
-@view(
+@http_operation(
     "event.topics",
     "GET /streams",
     scope="microos:event:read",

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from microos._admin.cluster_view import CallRates, ClusterView, Period, rates_of
 from microos._admin.output import StderrNotice, json_text, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
-from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
+from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._base import limits
 from microos._node.internals import features_of
 from microos._security.access import ADMIN
@@ -334,7 +334,7 @@ class StoreSummary(CallRates):
     """The errors of the external engines whose buckets are missing from `buckets`."""
 
 
-@view("kv.summary", "GET /store", scope="microos:kv:read", resource="kv.list")
+@http_operation("kv.summary", "GET /store", scope="microos:kv:read", resource="kv.list")
 async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> StoreSummary:
     """Return the KV store's replication state, traffic and buckets."""
     cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
@@ -376,7 +376,7 @@ class KeyPage(Struct):
     """The `after` value for the next page, or null if this is the last page."""
 
 
-@view("kv.keys", "GET /store/{bucket}", scope="microos:kv:read", resource="kv.scan")
+@http_operation("kv.keys", "GET /store/{bucket}", scope="microos:kv:read", resource="kv.scan")
 async def list_keys(
     node: Node, bucket: BucketName, prefix: str = "", after: str | None = None
 ) -> KeyPage:

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 import microos.monitor
 from microos._admin.cluster_view import ClusterView, Period, failing_checks, milliseconds
-from microos._admin.registry import AdminCaller, view
+from microos._admin.registry import AdminCaller, http_operation
 from microos._base.types import NodeId, registered_id
 from microos._node.internals import features_of
 
@@ -49,8 +49,8 @@ class NodeDetail(Struct):
     """The health checks that are failing, with their output."""
 
 
-@view(
-    "view.nodes",
+@http_operation(
+    "dashboard.nodes",
     "GET /nodes",
     scope="microos:node:read",
     resource="members",
@@ -134,7 +134,7 @@ class RaftGroupLag(Struct):
     members: list[RaftMemberLag]
 
 
-@view("view.raft", "GET /raft", scope="microos:node:read", resource="status")
+@http_operation("dashboard.raft", "GET /raft", scope="microos:node:read", resource="status")
 async def raft_group(node: Node, span: Period = 900, *, caller: AdminCaller) -> RaftGroupLag:
     """Return the voters and learners of the Raft group, with their replication lag."""
     cluster = await ClusterView.with_traffic(caller, span)

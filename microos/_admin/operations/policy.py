@@ -12,7 +12,7 @@ import microos.monitor
 from microos._admin.operations.accounts import AccountSummary, list_accounts
 from microos._admin.output import Output, TextTable, missing_notice, project, table, time_cell
 from microos._admin.parameters import AuditLimit, CliSyntax, UnixTime
-from microos._admin.registry import DECLARED, GROUPS, Arguments, operation, view
+from microos._admin.registry import DECLARED, GROUPS, Arguments, http_operation, operation
 from microos._security.access import (
     ADMIN,
     ADMIN_READ,
@@ -304,7 +304,7 @@ class AccessSummary(PolicyRules):
     accounts: list[AccountSummary]
 
 
-@view(
+@http_operation(
     "policy.summary",
     "GET /access",
     scope=ADMIN_READ,

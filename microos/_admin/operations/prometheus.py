@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 
 from microos._admin.parameters import ServiceName
-from microos._admin.registry import view
+from microos._admin.registry import http_operation
 from microos._node.internals import features_of
 from microos.errors import UnavailableError
 
@@ -26,7 +26,7 @@ class TargetGroup(Struct):
     labels: dict[str, str]
 
 
-@view(
+@http_operation(
     "prometheus.targets",
     "GET /prometheus/targets",
     scope="microos:service:read",

@@ -24,7 +24,7 @@ from microos._admin.cluster_view import (
 )
 from microos._admin.operations.dashboard import Alert, ChartAnnotation, alert_of, annotations_of
 from microos._admin.output import project
-from microos._admin.registry import AdminCaller, view
+from microos._admin.registry import AdminCaller, http_operation
 from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
@@ -107,7 +107,9 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
     return [*topics.values()], f"Some publishers or consumer groups are missing: {problem}."
 
 
-@view("view.service_map", "GET /service-map", scope="microos:node:read", resource="history")
+@http_operation(
+    "dashboard.service_map", "GET /service-map", scope="microos:node:read", resource="history"
+)
 async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) -> ServiceMap:
     """Return the services and the calls and events between them."""
     cluster = await ClusterView.with_traffic(caller, span)
@@ -151,7 +153,9 @@ class ServiceTraffic(CallHistory):
     """When the service lost its last instance, in Unix milliseconds, or null if it has any."""
 
 
-@view("view.services", "GET /services", scope="microos:service:read", resource="services")
+@http_operation(
+    "dashboard.services", "GET /services", scope="microos:service:read", resource="services"
+)
 async def list_traffic(
     node: Node, span: Period = 900, *, caller: AdminCaller
 ) -> list[ServiceTraffic]:
@@ -220,8 +224,8 @@ class ServiceDetail(ServiceTraffic):
     """The health checks that are failing, with their output."""
 
 
-@view(
-    "view.service",
+@http_operation(
+    "dashboard.service",
     "GET /services/{name}",
     scope="microos:service:read",
     resource="services",

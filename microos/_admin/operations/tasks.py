@@ -19,7 +19,7 @@ from microos._admin.output import (
     to_jsonable,
 )
 from microos._admin.parameters import CliSyntax
-from microos._admin.registry import GROUPS, Arguments, operation, view
+from microos._admin.registry import GROUPS, Arguments, http_operation, operation
 from microos._base import limits
 from microos._node.internals import features_of
 from microos.errors import ConflictError, RejectedError
@@ -83,7 +83,7 @@ async def list_tasks(
     return await node.tasks.search(name or None, state=only, limit=limit, timeout=timeout)
 
 
-@view("task.counts", "GET /task-counts", scope=READ, resource="task.list")
+@http_operation("task.counts", "GET /task-counts", scope=READ, resource="task.list")
 async def count_tasks(node: Node, *, timeout: float) -> list[TaskCounts]:
     """Count the stored tasks of each function by state."""
     return (await features_of(node).task_inspector.summarize(timeout)).counts

@@ -21,7 +21,7 @@ from microos._admin.output import (
     time_cell,
 )
 from microos._admin.parameters import HIDDEN, CliSyntax, ServiceName, UnixTime
-from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
+from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._admin.short_ids import NODE_ID, PREFIX, TRACE_ID, unique_id
 from microos._base import limits
 from microos._telemetry.log_record import escape_for_terminal, format_value
@@ -129,7 +129,7 @@ def _member_name(node: Node, name_or_id: str) -> str:
     raise RejectedError(f"node {name_or_id!r} not found; `microos members` lists the nodes")
 
 
-@view("logs.tail", "GET /logs/tail", scope="microos:log:read", resource="logs")
+@http_operation("logs.tail", "GET /logs/tail", scope="microos:log:read", resource="logs")
 async def tail_logs(
     node: Node,
     service: ServiceName = "",

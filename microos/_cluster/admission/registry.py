@@ -318,7 +318,7 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
     def _log(self, about: AuditContext, action: str, target: str = "", details: str = "") -> None:
         self.audit.append(about.record(self._revision, action, target, details))
 
-    def view(self, access: Authorizer) -> _RegistryState:
+    def projection(self, access: Authorizer) -> _RegistryState:
         return _RegistryState(
             public_entries(self.members.values()), number=self.key_number, changes=self.changes
         )

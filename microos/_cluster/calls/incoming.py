@@ -1,4 +1,4 @@
-"""The handler's view of an incoming call."""
+"""An incoming call, as its handler sees it."""
 
 from __future__ import annotations
 

@@ -293,7 +293,7 @@ class ReplicatedLog:
             raise NoQuorumError("no replica of the Raft log is available")
 
     async def wait_joined(self, deadline: float) -> MemberGroup | ClientGroup:
-        """Wait until this node has joined a cluster, and return its view of the Raft group.
+        """Wait until this node has joined a cluster, and return its interface to the Raft group.
 
         Raises:
             NoQuorumError: If the deadline expires first, or the node has stopped.

@@ -103,7 +103,7 @@ class OwnershipStateMachine(TypedStateMachine[RingCommand, RingCommandResult, ms
             return super().authorize(command, access)
         access.require_scope("ring.force_remove", "microos:ring:write")
 
-    def view(self, access: Authorizer) -> msgspec.Raw:
+    def projection(self, access: Authorizer) -> msgspec.Raw:
         return self.dump()
 
     # Snapshots and invariants.

@@ -87,7 +87,7 @@ anything about the worker.
 
 
 class WorkerRegistry(ABC):
-    """This process's registration in a shared directory, and its view of the other registrations.
+    """This process's registration in a shared directory, and what it knows of the others.
 
     Args:
         parent: The PID of the parent application server, or None if this process isn't a worker.

@@ -1,4 +1,4 @@
-// The API client, through which all views read and change data. URLs are relative to the page,
+// The API client, through which all pages read and change data. URLs are relative to the document,
 // because an application can mount the console under any path.
 import { parse, stringify } from "./json.js";
 

@@ -1,4 +1,4 @@
-// The entry point and the application shell, which routes to a view and loads it on first use.
+// The entry point and the application shell, which routes to a page and loads it on first use.
 import { render } from "preact";
 import { useLayoutEffect, useState } from "preact/hooks";
 import * as api from "./api.js";
@@ -6,41 +6,41 @@ import { ClusterContext, parseRoute, RouteContext } from "./context.js";
 import { html } from "./html.js";
 import { followChanges, useApi } from "./live.js";
 import { Login } from "./login.js";
-import { Sidebar, TabBar, VIEWS } from "./navigation.js";
+import { PAGES, Sidebar, TabBar } from "./navigation.js";
 import { CommandPalette } from "./palette.js";
 import { ShortcutsDialog, useShortcuts } from "./shortcuts.js";
 import { EmptyState } from "./widgets.js";
 
 const DIALOGS = { palette: CommandPalette, shortcuts: ShortcutsDialog };
 
-function UnavailableView() {
+function UnavailablePage() {
   const button = html`
     <button class="btn primary" onClick=${() => location.reload()}>Reload page</button>
   `;
   return html`
     <div class="body">
-      <${EmptyState} title="Failed to load this view" action=${button}>
+      <${EmptyState} title="Failed to load this page" action=${button}>
         The node is not responding or has been upgraded.
       <//>
     </div>
   `;
 }
 
-function LazyView({ id }) {
+function LazyPage({ id }) {
   const [components, setComponents] = useState({});
-  const View = components[id];
+  const Page = components[id];
   useLayoutEffect(() => {
-    import(`./views/${id}.js`)
+    import(`./pages/${id}.js`)
       .then(
         (module) => module.default,
-        () => UnavailableView,
+        () => UnavailablePage,
       )
       .then((component) => setComponents((old) => ({ ...old, [id]: component })));
     scrollTo(0, 0);
   }, [id]);
-  return View
+  return Page
     ? html`
-        <${View} key=${id} />
+        <${Page} key=${id} />
       `
     : html`
         <header class="head" />
@@ -67,14 +67,14 @@ function App() {
     return () => removeEventListener("hashchange", onHashChange);
   }, []);
 
-  const view = VIEWS.find(({ id }) => id === route.parts[0])?.id ?? "overview";
+  const page = PAGES.find(({ id }) => id === route.parts[0])?.id ?? "overview";
   return html`
     <${ClusterContext.Provider} value=${cluster.data}>
       <${RouteContext.Provider} value=${route}>
         <a class="skip" href="#main" onClick=${skipToContent}>Skip to content</a>
-        <${Sidebar} view=${view} open=${menuOpen} onDialog=${setDialog} />
-        <main id="main" tabindex="-1"><${LazyView} id=${view} /></main>
-        <${TabBar} view=${view} menuOpen=${menuOpen} onToggleMenu=${() => setMenuOpen(!menuOpen)} />
+        <${Sidebar} page=${page} open=${menuOpen} onDialog=${setDialog} />
+        <main id="main" tabindex="-1"><${LazyPage} id=${page} /></main>
+        <${TabBar} page=${page} menuOpen=${menuOpen} onToggleMenu=${() => setMenuOpen(!menuOpen)} />
         ${
           dialog &&
           html`

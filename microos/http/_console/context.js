@@ -1,4 +1,4 @@
-// The state that the application shell provides to every view.
+// The state that the application shell provides to every page.
 import { createContext } from "preact";
 import { useContext } from "preact/hooks";
 
@@ -18,7 +18,7 @@ export function useScope(scope) {
   return scopes.includes("microos:admin") || scopes.includes(scope);
 }
 
-// The parsed URL fragment, which has the form #/VIEW/NAME?FILTERS.
+// The parsed URL fragment, which has the form #/PAGE/NAME?FILTERS.
 export const RouteContext = createContext();
 export const useRoute = () => useContext(RouteContext);
 

@@ -1,4 +1,4 @@
-// Live data. The node announces which API resources have changed, and the views reload them.
+// Live data. The node announces which API resources have changed, and the pages reload them.
 import { useEffect, useState } from "preact/hooks";
 import * as api from "./api.js";
 

@@ -1,10 +1,10 @@
-// The list of views, the sidebar, and the tab bar of the phone layout.
+// The list of pages, the sidebar, and the tab bar of the phone layout.
 import * as api from "./api.js";
 import { useCluster } from "./context.js";
 import { html } from "./html.js";
 import { StatusIcon } from "./widgets.js";
 
-// Each view is the module views/ID.js. Its shortcut is "g" followed by `key`.
+// Each page is the module pages/ID.js. Its shortcut is "g" followed by `key`.
 const GROUPS = [
   [
     { id: "overview", label: "Overview", key: "o" },
@@ -26,8 +26,8 @@ const GROUPS = [
     { id: "access", label: "Access", key: "a" },
   ],
 ];
-export const VIEWS = GROUPS.flat();
-const TABS = VIEWS.filter(({ id }) => ["overview", "services", "traces", "logs"].includes(id));
+export const PAGES = GROUPS.flat();
+const TABS = PAGES.filter(({ id }) => ["overview", "services", "traces", "logs"].includes(id));
 
 export function toggleTheme() {
   const { dataset } = document.documentElement;
@@ -77,7 +77,7 @@ const SUBJECT_KINDS = {
   locks: "lock",
 };
 
-function ViewLink({ id, label, current }) {
+function PageLink({ id, label, current }) {
   const cluster = useCluster();
   const alerts = cluster?.alerts[id];
   const kinds = id === "overview" ? Object.keys(cluster?.health ?? {}) : [SUBJECT_KINDS[id]];
@@ -97,15 +97,15 @@ function ViewLink({ id, label, current }) {
   `;
 }
 
-export function Sidebar({ view, open, onDialog }) {
+export function Sidebar({ page, open, onDialog }) {
   const cluster = useCluster();
   const count = cluster?.nodes.length;
   const account = cluster?.user.account;
   const renderLink = ({ id, label }) => html`
-    <${ViewLink} id=${id} label=${label} current=${id === view} />
+    <${PageLink} id=${id} label=${label} current=${id === page} />
   `;
   return html`
-    <nav class="rail ${open ? "open" : ""}" aria-label="Views">
+    <nav class="rail ${open ? "open" : ""}" aria-label="Pages">
       <div class="brand">
         <${Logo} nodes=${cluster?.nodes} />
         <span class="truncate">
@@ -138,13 +138,13 @@ export function Sidebar({ view, open, onDialog }) {
   `;
 }
 
-export function TabBar({ view, menuOpen, onToggleMenu }) {
-  const current = !menuOpen && TABS.find(({ id }) => id === view);
+export function TabBar({ page, menuOpen, onToggleMenu }) {
+  const current = !menuOpen && TABS.find(({ id }) => id === page);
   const renderTab = (tab) => html`
     <a href="#/${tab.id}" aria-current=${tab === current ? "page" : undefined}>${tab.label}</a>
   `;
   return html`
-    <nav class="tabs-bottom" aria-label="Main views">
+    <nav class="tabs-bottom" aria-label="Main pages">
       ${TABS.map(renderTab)}
       <button
         aria-expanded=${menuOpen}

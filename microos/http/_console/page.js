@@ -1,4 +1,4 @@
-// The layout of every view: its title, the nodes that responded, and loading and error states.
+// The layout of every page: its title, the nodes that responded, and loading and error states.
 import { useEffect } from "preact/hooks";
 import { useCluster } from "./context.js";
 import { formatAge, formatNumber } from "./format.js";

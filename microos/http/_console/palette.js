@@ -1,14 +1,14 @@
-// The command palette, which searches views, actions and the cluster's named resources.
+// The command palette, which searches pages, actions and the cluster's named resources.
 import { useEffect, useRef, useState } from "preact/hooks";
 import * as api from "./api.js";
 import { navigate } from "./context.js";
 import { html } from "./html.js";
-import { toggleTheme, VIEWS } from "./navigation.js";
+import { PAGES, toggleTheme } from "./navigation.js";
 import { Dialog } from "./widgets.js";
 
 const link = (label, kind, hash) => ({ label, kind, run: () => navigate(hash) });
 
-// Maps the kind of a resource to the view, and the API path, that lists it.
+// Maps the kind of a resource to the page, and the API path, that lists it.
 const RESOURCES = {
   service: "services",
   node: "nodes",
@@ -17,15 +17,15 @@ const RESOURCES = {
   database: "databases",
 };
 
-async function loadResources([kind, view]) {
-  const { data } = await api.get(`/${view}`).catch(() => ({ data: [] }));
+async function loadResources([kind, page]) {
+  const { data } = await api.get(`/${page}`).catch(() => ({ data: [] }));
   const items = data.buckets ?? data;
-  return items.map(({ name }) => link(name, kind, `#/${view}/${encodeURIComponent(name)}`));
+  return items.map(({ name }) => link(name, kind, `#/${page}/${encodeURIComponent(name)}`));
 }
 
 function search(text, resources) {
   const commands = [
-    ...VIEWS.map(({ id, label, key }) => link(label, `view · g ${key}`, `#/${id}`)),
+    ...PAGES.map(({ id, label, key }) => link(label, `page · g ${key}`, `#/${id}`)),
     link("Failed traces", "search", "#/traces?errors=1"),
     link("Error logs", "search", "#/logs?level=error"),
     ...resources,
@@ -91,7 +91,7 @@ export function CommandPalette({ onClose }) {
         aria-activedescendant="match${selected}"
         aria-label="Command palette"
         autofocus
-        placeholder="Search views, services, nodes, config, trace IDs…"
+        placeholder="Search pages, services, nodes, config, trace IDs…"
         value=${text}
         onInput=${onInput}
         onKeyDown=${onKeyDown}

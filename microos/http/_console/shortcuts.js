@@ -2,7 +2,7 @@
 import { useLayoutEffect } from "preact/hooks";
 import { navigate } from "./context.js";
 import { html } from "./html.js";
-import { toggleTheme, VIEWS } from "./navigation.js";
+import { PAGES, toggleTheme } from "./navigation.js";
 import { Dialog } from "./widgets.js";
 
 const TEXT_CONTROLS = "input:not([type=checkbox], [type=range]), textarea, select";
@@ -33,11 +33,12 @@ export function useShortcuts(openDialog) {
       }
       if (ctrlKey || metaKey || altKey) return;
       if (target.matches?.(TEXT_CONTROLS) || document.querySelector("dialog[open]")) return;
-      const view = timeStamp - prefixTime < PREFIX_TIMEOUT_MS && VIEWS.find((v) => v.key === key);
+      const page =
+        timeStamp - prefixTime < PREFIX_TIMEOUT_MS && PAGES.find((each) => each.key === key);
       prefixTime = -Infinity;
-      if (view) {
+      if (page) {
         event.preventDefault();
-        navigate(`#/${view.id}`);
+        navigate(`#/${page.id}`);
       } else if (key === "g") prefixTime = timeStamp;
       else if (key === "?") openDialog("shortcuts");
       else if (key === "i") toggleTheme();
@@ -55,7 +56,7 @@ const SHORTCUTS = [
   ["/", "Focus the filter"],
   ["j  k", "Next and previous row"],
   ["Enter", "Open the row"],
-  ["g, then a letter", VIEWS.map(({ key, label }) => `${key} ${label}`).join(", ")],
+  ["g, then a letter", PAGES.map(({ key, label }) => `${key} ${label}`).join(", ")],
   ["i", "Toggle theme"],
   ["Esc", "Close the dialog"],
 ];

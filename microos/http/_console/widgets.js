@@ -1,4 +1,4 @@
-// Small components that several views share.
+// Small components that several pages share.
 import { useLayoutEffect, useRef } from "preact/hooks";
 import { setTimeRange, TIME_RANGES, useTimeRange } from "./context.js";
 import { html } from "./html.js";
@@ -96,12 +96,12 @@ export function EmptyState({ title, example, action, children }) {
   `;
 }
 
-// The list on the left of a view. `badge` renders what follows the name of an item.
-export function PickList({ label, view, items, selected, badge, children }) {
+// The list on the left of a page. `badge` renders what follows the name of an item.
+export function PickList({ label, page, items, selected, badge, children }) {
   const renderItem = (item) => html`
     <li key=${item.name}>
       <a
-        href="#/${view}/${encodeURIComponent(item.name)}"
+        href="#/${page}/${encodeURIComponent(item.name)}"
         aria-current=${item.name === selected ? "true" : undefined}
       >
         <span class="truncate">${item.name}</span>
@@ -148,7 +148,7 @@ export function TimeRangeSelect() {
   `;
 }
 
-// The search field of a view, which the shortcut "/" focuses.
+// The search field of a page, which the shortcut "/" focuses.
 export function SearchInput({ label, placeholder = label, ...props }) {
   return html`
     <input data-find type="search" aria-label=${label} placeholder=${placeholder} ...${props} />

@@ -1,7 +1,7 @@
 """The web console in a browser, with a real cluster under load.
 
 All tests share one cluster and one browser. With `--scale 2`, the cluster has nine nodes, and each
-view is checked in both themes at each size.
+page is checked in both themes at each size.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ pytestmark = [
     pytest.mark.xdist_group("console"),  # Run in one worker, so that the cluster starts only once.
 ]
 
-VIEWS = (
+PAGES = (
     *("overview", "services", "services/orders", "nodes", "traces", "logs", "events"),
     *("tasks", "metrics", "config", "locks", "store", "databases", "access"),
 )
 
-HOSTILE_VIEWS = ("logs", "events", "tasks", "config", "store", "databases")
-"""The views that display `shop.HOSTILE`."""
+HOSTILE_PAGES = ("logs", "events", "tasks", "config", "store", "databases")
+"""The pages that display `shop.HOSTILE`."""
 
 LOOKS: Any = (("light", 1440), ("dark", 390), ("dark", 1440), ("light", 390))
 """Pairs of theme and window width. Only the first two run without `--scale 2`."""
@@ -152,34 +152,34 @@ def opened(browser: Browser, url: str, *expected_errors: str) -> Iterator[Page]:
         assert [text for text in errors if "error:" in text and not expected.search(text)] == []
 
 
-def show(page: Page, view: str) -> None:
-    """Open a view and wait for its data to load."""
-    page.evaluate("view => { location.hash = '#/' + view }", view)
-    path = view.partition("?")[0]
+def show(page: Page, route: str) -> None:
+    """Open one of the console's pages and wait for its data to load."""
+    page.evaluate("route => { location.hash = '#/' + route }", route)
+    path = route.partition("?")[0]
     title = path.partition("/")[2] or path.capitalize()
     expect(page.locator("h1 > .truncate")).to_have_text(title.replace("Locks", "Locks and leaders"))
     expect(page.locator(".responses b")).to_have_text(re.compile("respond|Read from"))
     expect(page.locator("main .skeleton")).to_have_count(0)
 
 
-def test_each_view_is_readable_and_accessible_and_escapes_stored_strings(
+def test_each_page_is_readable_and_accessible_and_escapes_stored_strings(
     console: Console, scale: int
 ) -> None:
     page = console.page
     page.evaluate(AXE_SCRIPT)
-    for view in VIEWS:
-        show(page, view)
-        if view in HOSTILE_VIEWS:
+    for route in PAGES:
+        show(page, route)
+        if route in HOSTILE_PAGES:
             expect(page.get_by_text("<script>").first).to_be_attached()
         for theme, width in LOOKS[: 2 * scale]:
             page.emulate_media(color_scheme=theme)
             page.set_viewport_size({"width": width, "height": 900})
-            where = f"{view}, {theme}, {width} pixels"
+            where = f"{route}, {theme}, {width} pixels"
             assert page.evaluate(LAYOUT_PROBLEMS) == [], where
             assert page.locator("main script, main img").count() == 0, where
             if width == 1440 or scale > 1:  # Axe is slow.
-                # Everything outside `main` is the same in every view.
-                root = "html" if view == VIEWS[0] else "main"
+                # Everything outside `main` is the same on every page.
+                root = "html" if route == PAGES[0] else "main"
                 assert page.evaluate(SERIOUS, root) == [], where
     page.emulate_media(color_scheme="light")
     page.set_viewport_size({"width": 1440, "height": 900})
@@ -392,10 +392,10 @@ def test_a_large_cluster_is_readable(console: Console) -> None:
     page = console.page
     page.route("**/api/v1/*", fake_large_cluster)
     page.reload()
-    for view in ("overview", "services", "nodes"):
-        show(page, view)
+    for route in ("overview", "services", "nodes"):
+        show(page, route)
         expect(page.get_by_text("200 nodes").first).to_be_visible()
-        assert page.evaluate(LAYOUT_PROBLEMS) == [], view
+        assert page.evaluate(LAYOUT_PROBLEMS) == [], route
     page.unroute("**/api/v1/*")
     page.reload()
 
@@ -436,7 +436,7 @@ def test_control_characters_are_visible_and_links_cannot_run_scripts(console: Co
         assert page.get_by_text("Details").get_attribute("href") is None
 
 
-def test_the_access_view_explains_permissive_mode(console: Console) -> None:
+def test_the_access_page_explains_permissive_mode(console: Console) -> None:
     with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
         serve(page, "access", {"mode": "permissive", "accounts": [], "rules": []})
 

@@ -120,14 +120,14 @@ def test_values_are_shown_and_sent_exactly(console: tuple[Any, Page], tmp_path: 
     node.events.topic("numbers").publish(value)
     message = StructuredMessage("booked", {"account": BIG, "rate": 1.0})
     recent.add(logging.makeLogRecord({"msg": message, "levelno": 30, "levelname": "WARNING"}))
-    for view, text in {
+    for route, text in {
         "store/numbers/big": str(BIG),
         "store/numbers/float": "1.0",
         "databases": shown,
         "events/numbers": shown,
         "logs": f"account={BIG} rate=1.0",
     }.items():
-        page.evaluate("view => { location.hash = '#/' + view }", view)
+        page.evaluate("route => { location.hash = '#/' + route }", route)
         expect(page.locator("main :is(pre, td, .tx)", has_text=text).first).to_be_visible()
 
     show(page, "services/ledger")

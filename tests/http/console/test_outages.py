@@ -55,9 +55,9 @@ def test_an_operator_follows_a_service_from_a_failing_check_to_its_removal(tmp_p
 
             with blocking.open(payments, settings=settings, seeds=nodes.seeds, client=True) as node:
                 expect(main).to_contain_text(f"Check bank on {node.name} ({ERROR})")
-                for view in ("services/payments", f"nodes/{node.name}"):
-                    page.evaluate("view => { location.hash = '#/' + view }", view)
-                    expect(page.locator("h1")).to_contain_text(view.partition("/")[0].title())
+                for route in ("services/payments", f"nodes/{node.name}"):
+                    page.evaluate("route => { location.hash = '#/' + route }", route)
+                    expect(page.locator("h1")).to_contain_text(route.partition("/")[0].title())
                     expect(page.get_by_role("row", name="payments.bank")).to_contain_text(ERROR)
                     check_layout(page)
 

@@ -1,4 +1,4 @@
-"""Invariants of calls between processes, checked from the callers' point of view.
+"""Invariants of calls between processes, checked as the callers see them.
 
 | invariant | meaning |
 |---|---|

@@ -101,7 +101,7 @@ class ClusterChecks:
             return
         node = self._machines[number].node
         state = node._kernel.log.digest() if node is not None else None
-        # Each untrusted client holds its own view of the state.
+        # Each untrusted client holds its own projection of the state.
         if node is None or state is None or node._kernel.local.is_untrusted:
             return
         applied, digest = state

@@ -65,7 +65,7 @@ from microos._cluster.consensus.feed.protocol import (
     decode_commit_response,
     decode_index,
     decode_vacancy,
-    expand_view,
+    expand_projection,
     position_of,
 )
 from microos._cluster.consensus.freshness import Freshness
@@ -119,15 +119,15 @@ full snapshot.
 
 
 @dataclass
-class ViewTokens:
-    """The tokens that determine an untrusted client's views. On other nodes, all are empty."""
+class ProjectionTokens:
+    """The tokens that determine an untrusted client's projections. Empty on other nodes."""
 
     _access: Authorizer
     _is_untrusted: bool
     requested: str = ""
     """The token with which the current stream was opened."""
     loaded: str = ""
-    """The token for which the current views were computed."""
+    """The token for which the current projections were computed."""
 
     @property
     def current(self) -> str:
@@ -253,7 +253,7 @@ class ClientGroup:
         """The last index whose effects other threads can rely on. `applied` may be ahead."""
         self._in_flight: dict[object, None] = {}
         """The calls to the member, from any thread."""
-        self._tokens = ViewTokens(parts.access, parts.local.is_untrusted)
+        self._tokens = ProjectionTokens(parts.access, parts.local.is_untrusted)
         self.sessions = sessions or SessionManager(parts, self, self.state_machines)
         self.sessions.move(self, self.state_machines)
 
@@ -479,7 +479,7 @@ class ClientGroup:
         """Apply a stream's messages, given the time and result of the probe that preceded it."""
         chunks: list[bytes] = []
         size, started_at = 0, inf
-        expand = partial(expand_view, {})
+        expand = partial(expand_projection, {})
         async for message in feed:
             self._check_cluster_version()
             self.stream.message_at = self._clock.now()
@@ -517,7 +517,7 @@ class ClientGroup:
                         self.state_machines.epoch = message.epoch
                         self._needs_snapshot = True
                         if self._parts.local.is_untrusted:
-                            events = self.state_machines.load_views(chunks, expand)
+                            events = self.state_machines.load_projections(chunks, expand)
                             self._tokens.loaded = token
                         else:
                             self.state_machines.restore(chunks)

@@ -122,25 +122,25 @@ class CommitResponse(msgspec.Struct, frozen=True, array_like=True):
     """The entries that follow `CommitRequest.applied`. The stream may repeat them."""
 
 
-ViewDelta = list[bytes | tuple[int, int]]
-"""A view as a sequence of new data and (start, end) ranges of the stream's previous view."""
+ProjectionDelta = list[bytes | tuple[int, int]]
+"""A projection as a sequence of new data and (start, end) ranges of the stream's previous one."""
 
-_decode_delta: Decoder[ViewDelta] = Decoder(ViewDelta)
+_decode_delta: Decoder[ProjectionDelta] = Decoder(ProjectionDelta)
 
 
-def expand_view(views: dict[int, bytes], state_machine: int, delta: bytes) -> bytes:
-    """Apply an encoded `ViewDelta` to a state machine's entry in `views`, and return the new view.
+def expand_projection(projections: dict[int, bytes], state_machine: int, delta: bytes) -> bytes:
+    """Apply an encoded `ProjectionDelta` to an entry of `projections`, and return the result.
 
     Raises:
         RemoteProtocolError: If the delta is malformed.
     """
-    previous, view = views.get(state_machine, b""), bytearray()
+    previous, projection = projections.get(state_machine, b""), bytearray()
     for part in _decode_delta(delta):
-        view += part if isinstance(part, bytes) else previous[part[0] : part[1]]
-        if len(view) > limits.SNAPSHOT_MAX:
-            raise RemoteProtocolError("the view exceeds the size limit")
-    views[state_machine] = bytes(view)
-    return views[state_machine]
+        projection += part if isinstance(part, bytes) else previous[part[0] : part[1]]
+        if len(projection) > limits.SNAPSHOT_MAX:
+            raise RemoteProtocolError("the projection exceeds the size limit")
+    projections[state_machine] = bytes(projection)
+    return projections[state_machine]
 
 
 FeedResponse = FeedSnapshotChunk | FeedEntries | FeedHistoryReplaced

@@ -2,7 +2,8 @@
 
 Each follower (`client/`) receives a snapshot, followed by every entry that this member applies.
 Followers also submit their commands and read barriers through this module. An untrusted client
-receives its views (`views.py`) in place of snapshots and entries, and its commands are authorized.
+receives its projections (`projections.py`) in place of snapshots and entries, and its commands are
+authorized.
 
 A follower that submits one command at a time receives the new entries with each response, which
 saves a stream message and its acknowledgement. The stream skips those entries once the next command
@@ -39,6 +40,7 @@ from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId, SessionId, is_untrusted, registered_id
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.peer import DeferredResponder
+from microos._cluster.consensus.feed.projections import ClientProjections
 from microos._cluster.consensus.feed.protocol import (
     BARRIER,
     COMMIT,
@@ -56,7 +58,6 @@ from microos._cluster.consensus.feed.protocol import (
     decode_commit_request,
     decode_feed_request,
 )
-from microos._cluster.consensus.feed.views import ClientViews
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.member.group import MemberGroup
 from microos._cluster.consensus.member.requests import PendingCommands
@@ -265,8 +266,10 @@ class StateStreamer:
         if call.streams is None:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
         follow = decode_feed_request(call.body)
-        views = ClientViews(self._registry, self._access) if is_untrusted(call.caller) else None
-        if views is not None and follow.needs_all:
+        projections = (
+            ClientProjections(self._registry, self._access) if is_untrusted(call.caller) else None
+        )
+        if projections is not None and follow.needs_all:
             raise UnauthorizedError("only members may receive a full snapshot")
         group = await self._log.wait_member(self._clock.now() + self._failover_timeout)
         if follow.needs_all:
@@ -287,28 +290,27 @@ class StateStreamer:
                 return b""
             stream = self._progress[call.caller] = _StreamProgress(position)
             readers = group.consensus.storage.snapshots.readers
-            if views is None:
+            if projections is None:
                 readers[results] = lambda: Index(max(stream.position, stream.snapshot) + 1)
             try:
                 while True:
                     leader = await self._wait_leader(group)
-                    if views is None:
+                    if projections is None:
                         messages = self._next(group, stream.position, leader)
                     else:
                         client = await self._gateway.authenticate(call)
-                        messages = self._next_views(group, views, client, leader)
-                    stream.wanted = (
-                        group.state_machines.applied
-                    )  # A batch can span several messages.
+                        messages = self._next_projections(group, projections, client, leader)
+                    # A batch can span several messages.
+                    stream.wanted = group.state_machines.applied
                     for message, after in messages:
                         if isinstance(message, FeedSnapshotChunk):
                             stream.snapshot = message.index
                         await results.send(encode(message))
                         stream.position = after
-                    if views is None:
+                    if projections is None:
                         await self._wait_batch(group, stream, leader)
                     else:
-                        await self._wait_view_batch(group, stream, views)
+                        await self._wait_projection_batch(group, stream, projections)
                     await self._wait_due(group, stream, leader)
             finally:
                 readers.pop(results, None)
@@ -373,8 +375,8 @@ class StateStreamer:
                     lambda: consensus.last_public > stream.position or group.leader != leader
                 )
 
-    async def _wait_view_batch(
-        self, group: MemberGroup, stream: _StreamProgress, views: ClientViews
+    async def _wait_projection_batch(
+        self, group: MemberGroup, stream: _StreamProgress, projections: ClientProjections
     ) -> None:
         """Like `_wait_batch`, for an untrusted client."""
         consensus = group.consensus
@@ -383,7 +385,7 @@ class StateStreamer:
             if stream.wanted > stream.position:
                 return True
             has_public = consensus.last_public > stream.position
-            return has_public and views.is_urgent(group.state_machines, stream.position)
+            return has_public and projections.is_urgent(group.state_machines, stream.position)
 
         with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
             await consensus.wait_until(is_due)
@@ -430,11 +432,11 @@ class StateStreamer:
             entries = self._entries_after(group, position)
             yield FeedEntries(leader, entries), entries[-1].index if entries else position
 
-    def _next_views(
-        self, group: MemberGroup, views: ClientViews, client: Actor, leader: NodeId
+    def _next_projections(
+        self, group: MemberGroup, projections: ClientProjections, client: Actor, leader: NodeId
     ) -> Iterator[tuple[FeedResponse, Index]]:
         state_machines = group.state_machines
-        snapshot = _SharedSnapshot(state_machines, views.changes(state_machines, client))
+        snapshot = _SharedSnapshot(state_machines, projections.changes(state_machines, client))
         messages: list[FeedResponse] = [*self._chunks(snapshot), FeedEntries(leader, ())]
         for message in messages:
             yield message, snapshot.index

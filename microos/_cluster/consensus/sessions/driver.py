@@ -135,7 +135,7 @@ class SessionManager:
         self.move(consensus, state_machines)
 
     def move(self, consensus: LogAccess, state_machines: CompositeStateMachine) -> None:
-        """Switch to a different view of the same Raft group, because this node's role changed."""
+        """Switch to another interface to the same Raft group, because this node's role changed."""
         self._consensus, self._state_machines = consensus, state_machines
         self.expiry = SessionExpiry(
             self._runtime,

@@ -1,12 +1,13 @@
 """Computes the part of the replicated state that one untrusted client may read.
 
 Log entries can't simply be filtered, because a state machine that misses commands diverges. Such a
-client therefore never applies entries. It receives each state machine's `view`, and receives it
-again whenever the view changes because of a command, the policy or the client's token.
+client therefore never applies entries. It receives each state machine's `projection`, and receives
+it again whenever the projection changes because of a command, the policy or the client's token.
 
-A view is sent as a delta, so that a small write to a large state doesn't saturate a slow link. The
-member cuts each view into blocks at boundaries that depend only on the content, and remembers just
-their digests. Source: Muthitacharoen et al., "A Low-bandwidth Network File System" (SOSP 2001).
+A projection is sent as a delta, so that a small write to a large state doesn't saturate a slow
+link. The member cuts each projection into blocks at boundaries that depend only on the content, and
+remembers just their digests. Source: Muthitacharoen et al., "A Low-bandwidth Network File System"
+(SOSP 2001).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._base.types import Index, NodeId
-from microos._cluster.consensus.feed.protocol import ViewDelta
+from microos._cluster.consensus.feed.protocol import ProjectionDelta
 from microos._cluster.consensus.state_machines import StateMachineRegistry
 from microos._security.access import Actor, Authorizer, on_behalf_of
 from microos.raft.composite import CompositeStateMachine
@@ -45,8 +46,8 @@ _CONTAINERS = {
 _decode_values = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
-class ClientViews:
-    """Tracks the views that one stream has sent."""
+class ClientProjections:
+    """Tracks the projections that one stream has sent."""
 
     def __init__(self, registry: StateMachineRegistry, access: Authorizer) -> None:
         self._access = access
@@ -57,10 +58,10 @@ class ClientViews:
             and state_machine.number not in registry.members_only
         ]
         self._inputs: dict[int, object] = {}
-        """What each state machine's last view was computed from."""
+        """What each state machine's last projection was computed from."""
         self._digests: dict[int, bytes] = {}
         self._blocks: dict[int, dict[bytes, int]] = {}
-        """The offset of each block in each state machine's last view, by the block's digest."""
+        """The offset of each block in each state machine's last projection, by its digest."""
         self._urgent: dict[int, bool] = {}
 
     def is_urgent(self, state_machines: CompositeStateMachine, position: Index) -> bool:
@@ -73,32 +74,36 @@ class ClientViews:
 
         Cost: O(size of the state machines that have changed).
         """
-        access, views = self._access, {}
+        access, projections = self._access, {}
         for state_machine in self._state_machines:
             number = state_machine.number
-            changes = state_machines.changed_at.get(number), state_machine.view_version
+            changes = state_machines.changed_at.get(number), state_machine.projection_version
             inputs = changes, access.policy, access.mode, client
             if self._inputs.get(number) == inputs:
                 continue
             self._inputs[number] = inputs
             self._urgent[number] = state_machine.is_urgent_for(client.client)
             with on_behalf_of(client):
-                view = encode(state_machine.view(access))
-            if (digest := sha256(view).digest()) != self._digests.get(number):
-                delta, self._blocks[number] = view_delta(view, self._blocks.get(number, {}))
-                self._digests[number], views[number] = digest, encode(delta)
-        return state_machines.view_chunks(NodeId(client.client), views)
+                projection = encode(state_machine.projection(access))
+            if (digest := sha256(projection).digest()) != self._digests.get(number):
+                delta, self._blocks[number] = projection_delta(
+                    projection, self._blocks.get(number, {})
+                )
+                self._digests[number], projections[number] = digest, encode(delta)
+        return state_machines.projection_chunks(NodeId(client.client), projections)
 
 
-def view_delta(view: bytes, known: dict[bytes, int]) -> tuple[ViewDelta, dict[bytes, int]]:
-    """Return a view's delta against the `known` blocks, and its own blocks for the next call."""
-    delta: ViewDelta = []
+def projection_delta(
+    projection: bytes, known: dict[bytes, int]
+) -> tuple[ProjectionDelta, dict[bytes, int]]:
+    """Return a projection's delta against the `known` blocks, and its blocks for the next call."""
+    delta: ProjectionDelta = []
     blocks: dict[bytes, int] = {}
     start = 0
-    for end in (*_boundaries(memoryview(view), 0, DEPTH_MAX), len(view)):
+    for end in (*_boundaries(memoryview(projection), 0, DEPTH_MAX), len(projection)):
         if end == start:
             continue
-        block = view[start:end]
+        block = projection[start:end]
         digest = sha256(block).digest()
         blocks[digest], start = start, end
         if (offset := known.get(digest)) is None:

@@ -324,7 +324,7 @@ export default function Tasks() {
   const [query, setFilter] = useFilters();
   const filters = Object.fromEntries([...query].filter(([key]) => ["name", "state"].includes(key)));
   const id = query.get("id");
-  // The dialog also closes when a link leads to another view, which must not be undone.
+  // The dialog also closes when a link leads to another page, which must not be undone.
   const closeDialog = () => parseRoute(location.hash).query.get("id") === id && setFilter("id", "");
   const select = (key, label, items) => html`
     <${NameSelect}

@@ -1,4 +1,4 @@
-"""The service view: each attempt reports one outcome to the load balancer and circuit breaker."""
+"""Routing state: each attempt reports one outcome to the load balancer and circuit breaker."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from microos.router._pick import DRAIN_WAIT, SUBSET_THRESHOLD
 from microos.router._policy import LeastLoad, Random, RoundRobin
 from microos.router._selection import InstanceSelector
 from microos.router._split import TrafficSplit
-from microos.router._view import EndpointView, ServiceView
+from microos.router._state import RoutedEndpoint, RoutedService
 from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport
 from tests.router.model import instance
@@ -38,11 +38,13 @@ class Shop:
     def __init__(self, count: int, *, breaker: Breaker | None = None, caller: str = "me") -> None:
         generator = random.Random(1)
         self.now = 100.0
-        self.view = ServiceView("shop", caller, generator)
+        self.service = RoutedService("shop", caller, generator)
         policy = Policy(breaker=breaker or Breaker())
-        self.buy = EndpointView("shop.buy", self.view, policy, generator, lambda diagnostic: None)
-        self.view.endpoints["shop.buy"] = self.buy
-        self.view.sync([instance(n) for n in range(count)], callers=1)
+        self.buy = RoutedEndpoint(
+            "shop.buy", self.service, policy, generator, lambda diagnostic: None
+        )
+        self.service.endpoints["shop.buy"] = self.buy
+        self.service.sync([instance(n) for n in range(count)], callers=1)
 
     def set_health(self, *health: str) -> None:
         """Set the health of each instance. `suspect` sets the state of its member instead."""
@@ -52,23 +54,23 @@ class Shop:
             else msgspec.structs.replace(instance(n), health=each)
             for n, each in enumerate(health)
         ]
-        self.view.sync(instances, callers=1)
+        self.service.sync(instances, callers=1)
 
     def choose(self, *tried: int, key: str | None = None) -> int:
         names = {instance(n).node: False for n in tried}
         found = self.buy.choose(self.now, key=key, tried=names, declined={})
-        self.view.check()
+        self.service.check()
         assert found is not None
         return int(found.node_id, 16)
 
     def attempt(self, number: int, outcome: UnavailableError | RejectedError | LoadReport) -> None:
-        attempt = self.buy.begin(self.view.balancer.candidates[number], self.now)
+        attempt = self.buy.begin(self.service.balancer.candidates[number], self.now)
         if isinstance(outcome, LoadReport):
             attempt.record_response(outcome, self.now)
         else:
             attempt.failed(outcome, self.now)
         attempt.close()
-        self.view.check()
+        self.service.check()
 
 
 def connection_refused(load: LoadReport | None = None) -> UnavailableError:
@@ -125,12 +127,12 @@ def test_errors_report_the_queue_too() -> None:
     shop.attempt(0, no)
     shop.attempt(1, connection_refused(LoadReport(6, 1)))
 
-    assert [candidate.queue for candidate in shop.view.balancer.candidates] == [4.0, 3.0, 0.0]
+    assert [candidate.queue for candidate in shop.service.balancer.candidates] == [4.0, 3.0, 0.0]
 
 
 def test_the_first_and_the_last_response_of_a_burst_update_the_load() -> None:
     shop = Shop(1)
-    (candidate,) = shop.view.balancer.candidates
+    (candidate,) = shop.service.balancer.candidates
     attempts = [shop.buy.begin(candidate, shop.now) for _ in range(4)]
     seen = []
 
@@ -144,7 +146,7 @@ def test_the_first_and_the_last_response_of_a_burst_update_the_load() -> None:
 
 def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     shop = Shop(3, breaker=Breaker(consecutive=1))
-    candidate = shop.view.balancer.candidates[0]
+    candidate = shop.service.balancer.candidates[0]
     attempt = shop.buy.begin(candidate, shop.now)
 
     attempt.record_response(IDLE, shop.now)
@@ -152,7 +154,7 @@ def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     attempt.timed_out(shop.now)
     attempt.close()
 
-    assert not shop.view.balancer.is_suspect(candidate, shop.now)
+    assert not shop.service.balancer.is_suspect(candidate, shop.now)
     assert shop.buy.circuits is not None
     assert not shop.buy.circuits.unhealthy
 
@@ -163,7 +165,7 @@ def test_the_rejection_of_an_overloaded_instance_counts_half() -> None:
     for _ in range(9):
         shop.attempt(0, OverloadedError("full"))
 
-    assert shop.view.balancer.candidates[0].suspect_until - shop.now <= 0.75
+    assert shop.service.balancer.candidates[0].suspect_until - shop.now <= 0.75
     assert shop.buy.circuits is not None
     assert not shop.buy.circuits.unhealthy
 
@@ -193,22 +195,22 @@ def test_if_all_breakers_are_open_no_instance_is_chosen() -> None:
 def test_an_instance_that_can_be_reached_again_is_called_immediately() -> None:
     shop = Shop(2)
     unreachable = [msgspec.structs.replace(instance(n), state="unreachable") for n in range(2)]
-    shop.view.sync(unreachable, callers=1)
+    shop.service.sync(unreachable, callers=1)
     for _ in range(5):
         shop.attempt(0, UnavailableError("no link"))
         shop.attempt(1, UnavailableError("no link"))
     with pytest.raises(CircuitOpenError):
         shop.choose()
 
-    shop.view.sync([instance(0), unreachable[1]], callers=1)
+    shop.service.sync([instance(0), unreachable[1]], callers=1)
 
     assert [shop.choose() for _ in range(5)] == [0] * 5
-    assert not shop.view.balancer.is_suspect(shop.view.balancer.candidates[0], shop.now)
+    assert not shop.service.balancer.is_suspect(shop.service.balancer.candidates[0], shop.now)
 
 
 def test_unknown_services_and_services_without_instances_have_different_reasons() -> None:
     unknown, unreachable = Shop(0), Shop(1)
-    unreachable.view.sync([], callers=1)
+    unreachable.service.sync([], callers=1)
 
     for shop, reason in ((unknown, "unknown_service"), (unreachable, "none_usable")):
         with pytest.raises(NoMemberError) as caught:
@@ -219,7 +221,7 @@ def test_unknown_services_and_services_without_instances_have_different_reasons(
 def test_a_misspelled_service_name_gets_a_suggestion() -> None:
     unknown = Shop(0)
     for known, advice in (("shops", "did you mean 'shops'"), ("mail", "check the service name")):
-        unknown.view.services = ["stock", known]
+        unknown.service.services = ["stock", known]
         with pytest.raises(NoMemberError, match=f"service 'shop'; {advice}"):
             unknown.choose()
 
@@ -269,8 +271,10 @@ def test_the_reasons_of_ranks_name_the_cause() -> None:
     shop = Shop(0)
     near = msgspec.structs.replace(instance(0), endpoints=("buy",))
     far = msgspec.structs.replace(near, node=instance(1).node, state="unreachable")
-    shop.view.sync([near, msgspec.structs.replace(far, health="critical")], callers=1)
-    wrong = EndpointView("shop.bye", shop.view, Policy(), random.Random(1), lambda diagnostic: None)
+    shop.service.sync([near, msgspec.structs.replace(far, health="critical")], callers=1)
+    wrong = RoutedEndpoint(
+        "shop.bye", shop.service, Policy(), random.Random(1), lambda diagnostic: None
+    )
 
     assert [row.ranked.reasons for row in rank(shop.buy, shop.now)] == [
         (),
@@ -285,7 +289,7 @@ def test_the_reasons_of_ranks_name_the_cause() -> None:
 
 
 def hosting_shop(count: int = 3) -> Shop:
-    """Return the view of the process that hosts instance 0."""
+    """Return the routing state of the process that hosts instance 0."""
     return Shop(count, breaker=Breaker(consecutive=1), caller=instance(0).node)
 
 
@@ -326,7 +330,7 @@ def slow_down(shop: Shop) -> None:
 
 def hang(shop: Shop) -> None:
     for number in range(3):
-        shop.buy.begin(shop.view.balancer.candidates[number], shop.now + number)
+        shop.buy.begin(shop.service.balancer.candidates[number], shop.now + number)
     shop.now += 1.0
 
 
@@ -370,25 +374,25 @@ def test_keys_retries_selectors_and_zones_override_the_local_instance() -> None:
     assert [shop.choose(key=key) for key in keys] == [Shop(3).choose(key=key) for key in keys]
     assert {shop.choose(0) for _ in range(50)} == {1, 2}
     assert {shop.choose(0, 1, 2) for _ in range(50)} == {0, 1, 2}
-    assert shop.buy.choose(shop.now, only=elsewhere) is not shop.view.balancer.local
+    assert shop.buy.choose(shop.now, only=elsewhere) is not shop.service.balancer.local
 
     # Our zone has a third of the instances and two thirds of the callers.
     zoned = [msgspec.structs.replace(instance(n), zone=f"eu/{n}") for n in range(3)]
-    shop.view.sync(zoned, callers=3, zone="eu/0", callers_in_zone=2 / 3)
+    shop.service.sync(zoned, callers=3, zone="eu/0", callers_in_zone=2 / 3)
     assert 0.4 < local_share(shop) < 0.6
 
 
 def test_the_local_instance_only_competes_for_its_share_of_a_split() -> None:
     shop = hosting_shop()
     versions = [msgspec.structs.replace(instance(n), version=v) for n, v in enumerate("221")]
-    shop.view.sync(versions, callers=1)
-    shop.view.splits = (TrafficSplit("shop", {"2": 0.1}),)
+    shop.service.sync(versions, callers=1)
+    shop.service.splits = (TrafficSplit("shop", {"2": 0.1}),)
     generator = random.Random(1)
 
-    selectors = [shop.view.select(None, None, {}, generator) for _ in range(500)]
+    selectors = [shop.service.select(None, None, {}, generator) for _ in range(500)]
     counts = Counter(shop.buy.choose(shop.now, only=only) for only in selectors)
 
-    local, sibling, stable = shop.view.balancer.candidates
+    local, sibling, stable = shop.service.balancer.candidates
     assert 25 < counts[local] < 75
     assert counts[sibling] == 0
     assert [row.candidate for row in rank(shop.buy, shop.now)] == [stable, local, sibling]
@@ -396,7 +400,9 @@ def test_the_local_instance_only_competes_for_its_share_of_a_split() -> None:
 
 def test_requests_over_another_protocol_have_no_local_preference() -> None:
     shop = hosting_shop()
-    shop.buy = EndpointView("shop.*", shop.view, Policy(), random.Random(1), lambda event: None)
+    shop.buy = RoutedEndpoint(
+        "shop.*", shop.service, Policy(), random.Random(1), lambda event: None
+    )
 
     assert local_share(shop) < 0.42
 
@@ -408,7 +414,7 @@ ZONES = ("eu/a", "eu/b", "us/a", "us/a", "us/a", "us/a")
 
 
 def shop_at(zone: str, *, critical: tuple[int, ...] = ()) -> Shop:
-    """Return a view of six instances in two regions, as a node in `zone` sees them."""
+    """Return a service with six instances in two regions, as a node in `zone` sees it."""
     shop = Shop(0)
     instances = [
         msgspec.structs.replace(
@@ -416,7 +422,7 @@ def shop_at(zone: str, *, critical: tuple[int, ...] = ()) -> Shop:
         )
         for n, each in enumerate(ZONES)
     ]
-    shop.view.sync(instances, callers=6, zone=zone, callers_in_zone=0.5)
+    shop.service.sync(instances, callers=6, zone=zone, callers_in_zone=0.5)
     return shop
 
 

@@ -37,7 +37,7 @@ const STATUS_NOTES = {
   rejected: "A rejection is a valid response, and doesn't count as a failure.",
 };
 
-// Adds the fields that the view shows to a span, or to the summary of a trace.
+// Adds the fields that the page shows to a span, or to the summary of a trace.
 function withDisplayFields(span) {
   // A name with a space, such as "GET /logo.png", isn't an endpoint.
   const dot = span.name.includes(" ") ? -1 : span.name.lastIndexOf(".");
@@ -307,7 +307,7 @@ function SpanRow({ span, total, isCritical, isSelected, hidden, onSelect, onTogg
   const emphasis = LOOKS[span.status] ?? (isCritical ? "crit" : "");
   const icon = hidden?.some(({ status }) => status === "failed") ? "error" : LOOKS[span.status];
   const indent = `calc(${Math.min(span.depth, INDENT_MAX)} * var(--indent))`;
-  // As in a tree view, the left arrow collapses a span and the right arrow expands it.
+  // As in a file tree, the left arrow collapses a span and the right arrow expands it.
   const onKeyDown = (event) => {
     const row = event.currentTarget;
     const neighbors = { ArrowUp: row.previousElementSibling, ArrowDown: row.nextElementSibling };

@@ -1,7 +1,7 @@
-"""This node's view of the services that it calls.
+"""The routing state for the services that this node calls.
 
-    ServiceView           one service: its instances, their load, and the retry budget
-     └─ EndpointView      one endpoint: its policy, circuit breakers, latency and statistics
+    RoutedService         one service: its instances, their load, and the retry budget
+     └─ RoutedEndpoint    one endpoint: its policy, circuit breakers, latency and statistics
          └─ RoutedAttempt one request to one instance
 
 An attempt reports its outcome directly to the load balancer and the circuit breaker. If the breaker
@@ -94,13 +94,13 @@ NO_NODES: Mapping[str, None] = MappingProxyType({})
 NOT_TRIED: Mapping[str, bool] = MappingProxyType({})
 
 
-class ServiceView:
+class RoutedService:
     """The routing state for one service."""
 
     def __init__(
-        self, service: str, caller: str, random: RandomSource, attempts: SpanDurations | None = None
+        self, name: str, caller: str, random: RandomSource, attempts: SpanDurations | None = None
     ) -> None:
-        self.service = service
+        self.name = name
         self.attempts = attempts
         """Receives the duration of each attempt, by service and instance."""
         self.balancer = LoadBalancer(caller, random)
@@ -109,7 +109,7 @@ class ServiceView:
         """The service's instances, keyed by node ID."""
         self.unhealthy: dict[str, str] = {}
         """The health of each instance with a failing or warning check, keyed by node ID."""
-        self.endpoints: dict[str, EndpointView] = {}
+        self.endpoints: dict[str, RoutedEndpoint] = {}
         """The endpoints that have been called, keyed by name."""
         self.was_known = False
         """Whether we have ever seen an instance of the service."""
@@ -229,7 +229,7 @@ def _suggestion(name: str, names: Collection[str]) -> str:
     return f"did you mean {close!r}?" if close else ""
 
 
-class EndpointView:
+class RoutedEndpoint:
     """The routing state for one endpoint.
 
     Args:
@@ -239,7 +239,7 @@ class EndpointView:
     def __init__(
         self,
         name: str,
-        view: ServiceView,
+        service: RoutedService,
         policy: Policy,
         random: RandomSource,
         observe: Callable[[object], None],
@@ -247,7 +247,7 @@ class EndpointView:
         is_always_spread: bool = False,
     ) -> None:
         self.name = name
-        self.view = view
+        self.service = service
         self.averages = EndpointLatency()
         self.calls = self.successes = self.errors = self.retries = 0
         self.in_progress = 0
@@ -290,7 +290,7 @@ class EndpointView:
             self._unhealthy_circuits = self.circuits.unhealthy
 
     def _new_pick(self) -> Pick:
-        balancer = self.view.balancer
+        balancer = self.service.balancer
         match self.policy.pick:
             case LeastLoad():
                 return balancer.least_load
@@ -308,14 +308,15 @@ class EndpointView:
         the endpoint may be internal, so the candidates are all instances that haven't already
         responded with `unknown_endpoint`.
         """
-        service, instances = self.view.balancer.candidates, self.view.instances
-        eligible = [c for c in service if c.node_id not in self._unimplemented]
+        all_candidates = self.service.balancer.candidates
+        instances = self.service.instances
+        eligible = [c for c in all_candidates if c.node_id not in self._unimplemented]
         announcing = [
             c for c in eligible if self._function in instances[c.node_id].endpoints
         ] or eligible
         # Reuse the balancer's tuple if nothing was filtered out, because the balancer's fast path
         # depends on an identity check.
-        return tuple(announcing) if 0 < len(announcing) < len(service) else service
+        return tuple(announcing) if 0 < len(announcing) < len(all_candidates) else all_candidates
 
     def sync(self, removed: Sequence[str]) -> None:
         """Refresh the candidates after the service's instances have changed.
@@ -323,7 +324,7 @@ class EndpointView:
         Args:
             removed: The nodes that were removed or have become reachable again.
         """
-        instances = self.view.instances
+        instances = self.service.instances
         self._unimplemented = {
             n: i for n, i in self._unimplemented.items() if instances.get(n) == i
         }
@@ -334,7 +335,7 @@ class EndpointView:
 
     def mark_unimplemented(self, instance: Instance) -> None:
         """Mark an instance as not serving the endpoint until its announcement changes."""
-        if self.view.instances.get(instance.node) == instance:
+        if self.service.instances.get(instance.node) == instance:
             self._unimplemented[instance.node] = instance
             self.candidates = self._find_candidates()
 
@@ -345,11 +346,11 @@ class EndpointView:
 
     def missing_endpoint_error(self) -> RejectedError:
         """Return the error to raise when no instance serves the endpoint."""
-        names = sorted({name for i in self.view.instances.values() for name in i.endpoints})
+        names = sorted({name for i in self.service.instances.values() for name in i.endpoints})
         listed = ", ".join(map(repr, names[:NAMES_MAX])) or "none advertised"
         advice = _suggestion(self._function, names) or f"available endpoints: {listed}"
         return RejectedError(
-            f"service {self.view.service!r} has no endpoint {self._function!r}; {advice}",
+            f"service {self.service.name!r} has no endpoint {self._function!r}; {advice}",
             reason="unknown_endpoint",
         )
 
@@ -386,11 +387,11 @@ class EndpointView:
             NoMemberError: If no instance is known, or none matches `only`.
             CircuitOpenError: If every instance's circuit is open.
         """
-        view = self.view
+        service = self.service
         usable: Sequence[Candidate] = self.candidates
         penalties = NO_PENALTIES
         # While all instances are healthy, first attempts reuse the candidates as they are.
-        if only is not None or tried or view.unhealthy or self._unhealthy_circuits or not usable:
+        if only is not None or tried or service.unhealthy or self._unhealthy_circuits or not usable:
             usable = self._usable(now, only, tried, declined)
             if not usable:
                 return None
@@ -399,36 +400,36 @@ class EndpointView:
         if len(usable) == 1:
             return usable[0]
         if key is not None:
-            return view.balancer.by_key(usable, now, key)
-        if view.near is not None:
-            usable = self._nearest(usable, view.near, now)
+            return service.balancer.by_key(usable, now, key)
+        if service.near is not None:
+            usable = self._nearest(usable, service.near, now)
         # The preference comes after every restriction, so it can't override any of them.
         local = self.preferred_local(usable, now)
         if local is not None and local.node_id not in tried:
             return local
-        if view.unhealthy and self._random.random() >= WARNING_SHARE:
+        if service.unhealthy and self._random.random() >= WARNING_SHARE:
             # This halves the traffic to instances with a health warning.
-            usable = [c for c in usable if view.unhealthy.get(c.node_id) != "warning"] or usable
+            usable = [c for c in usable if service.unhealthy.get(c.node_id) != "warning"] or usable
         return self._pick(usable, now, penalties)
 
     def begin(self, candidate: Candidate, now: float) -> RoutedAttempt:
         """Record that a request is being sent to an instance that `choose` has returned."""
-        view = self.view
+        service = self.service
         node_id = candidate.node_id
-        instance = view.instances[node_id]
+        instance = service.instances[node_id]
         permit = None if self.circuits is None else self.circuits.begin(node_id, now)
-        number = view.balancer.sent(candidate, self.averages, now)
+        number = service.balancer.sent(candidate, self.averages, now)
         return RoutedAttempt(node_id, instance, now, self, candidate, permit, number)
 
     def preferred_local(self, usable: Sequence[Candidate], now: float) -> Candidate | None:
         """Return this process's own instance if it is healthy and no busier than the others."""
-        balancer = self.view.balancer
+        balancer = self.service.balancer
         local = balancer.local
         if local is None or local not in usable:
             return None
         if not (self._may_prefer_local and isinstance(self.policy.pick, LeastLoad)):
             return None
-        if local.node_id in self.view.unhealthy or local.node_id in self._unhealthy_circuits:
+        if local.node_id in self.service.unhealthy or local.node_id in self._unhealthy_circuits:
             return None
         return local if balancer.prefers_local(usable, self.averages, now) else None
 
@@ -442,7 +443,7 @@ class EndpointView:
         """Narrow the candidates down by selector, circuit, health and earlier attempts."""
         candidates = self.candidates
         if not candidates:
-            self.view.missed_at = now
+            self.service.missed_at = now
             raise self._no_instance_error()
         if only is not None:
             candidates = self._selected_or_fallback(only, now, tried, declined)
@@ -455,7 +456,7 @@ class EndpointView:
                 raise self._circuit_open_error(self.circuits.retry_after(candidates, now))
         if declined:
             usable = [c for c in usable if c.node_id not in declined]
-        if self.view.unhealthy:
+        if self.service.unhealthy:
             usable = self._without_critical(usable, tried)
         if tried:
             untried = [c for c in usable if c.node_id not in tried]
@@ -481,7 +482,7 @@ class EndpointView:
 
     def _is_healthy(self, candidate: Candidate) -> bool:
         """Return whether an instance passes its health checks and isn't suspected by gossip."""
-        is_critical = self.view.unhealthy.get(candidate.node_id) == "critical"
+        is_critical = self.service.unhealthy.get(candidate.node_id) == "critical"
         return not (is_critical or candidate.is_gossip_suspect)
 
     def _nearest(
@@ -492,7 +493,7 @@ class EndpointView:
         For calls that spill over, return the candidates in the region's other zones instead. If
         every instance in the region is suspect, return all candidates.
         """
-        stays, balancer = self._random.random() < near.share, self.view.balancer
+        stays, balancer = self._random.random() < near.share, self.service.balancer
         regional = [
             c
             for c in candidates
@@ -510,7 +511,7 @@ class EndpointView:
         self, candidates: Sequence[Candidate], tried: Mapping[str, bool]
     ) -> Sequence[Candidate]:
         """Filter out instances in critical health, unless all the others failed to respond."""
-        unhealthy = self.view.unhealthy
+        unhealthy = self.service.unhealthy
         others = [
             c
             for c in candidates
@@ -519,22 +520,22 @@ class EndpointView:
         return candidates if all(tried.get(c.node_id) is False for c in others) else others
 
     def _no_instance_error(self) -> NoMemberError:
-        if self.view.was_known:
+        if self.service.was_known:
             return NoMemberError(
-                f"service {self.view.service!r} has no live instances: all nodes that hosted it "
+                f"service {self.service.name!r} has no live instances: all nodes that hosted it "
                 "have stopped or failed; start an instance and retry",
                 reason="none_usable",
             )
         advice = (
-            self.view.reason
-            or _suggestion(self.view.service, self.view.services)
+            self.service.reason
+            or _suggestion(self.service.name, self.service.services)
             or (
                 "check the service name, and verify that the node hosting the service has joined "
                 "this cluster"
             )
         )
         return NoMemberError(
-            f"no node in the cluster advertises service {self.view.service!r}; {advice}",
+            f"no node in the cluster advertises service {self.service.name!r}; {advice}",
             reason="unknown_service",
         )
 
@@ -542,11 +543,11 @@ class EndpointView:
         """Return the candidates that match a selector."""
         if only is None:
             return self.candidates
-        instances = self.view.instances
+        instances = self.service.instances
         return tuple(c for c in self.candidates if only.includes(instances[c.node_id]))
 
     def _no_match_error(self, only: InstanceSelector) -> NoMemberError:
-        instances = (self.view.instances[candidate.node_id] for candidate in self.candidates)
+        instances = (self.service.instances[candidate.node_id] for candidate in self.candidates)
         by_name = sorted(instances, key=lambda instance: instance.name)
         listed = []
         for i in by_name[:NAMES_MAX]:
@@ -561,7 +562,7 @@ class EndpointView:
     def _circuit_open_error(self, wait: float) -> CircuitOpenError:
         count = len(self.candidates)
         return CircuitOpenError(
-            f"circuit breakers are open for all {count} instances of {self.view.service!r} after "
+            f"circuit breakers are open for all {count} instances of {self.service.name!r} after "
             f"repeated failed calls to {self.name!r}; retry in {wait:.3f} s; last error: "
             f"{self.last_failure}",
             reason="open",
@@ -570,7 +571,7 @@ class EndpointView:
 
 
 class RoutedAttempt(msgspec.Struct, eq=False):
-    """A single request to one instance, as returned by `EndpointView.begin`.
+    """A single request to one instance, as returned by `RoutedEndpoint.begin`.
 
     Only the first outcome is recorded; later ones are ignored.
     """
@@ -579,7 +580,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     instance: Instance
     since: float
     """The time at which the request was sent."""
-    _endpoint: EndpointView
+    _endpoint: RoutedEndpoint
     _candidate: Candidate
     _permit: CircuitPermit | None
     _number: int
@@ -588,12 +589,12 @@ class RoutedAttempt(msgspec.Struct, eq=False):
 
     @property
     def _balancer(self) -> LoadBalancer:
-        return self._endpoint.view.balancer
+        return self._endpoint.service.balancer
 
     @property
     def is_orphaned(self) -> bool:
         """Whether the instance has left the service catalog since the request was sent."""
-        return self.node_id not in self._endpoint.view.instances
+        return self.node_id not in self._endpoint.service.instances
 
     def record_response(
         self, load: LoadReport | None, now: float, error: MicroosError | None = None
@@ -607,13 +608,13 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self.close()
             return
         self._is_settled = True
-        view = self._endpoint.view
+        service = self._endpoint.service
         averages = self._endpoint.averages
         candidate = self._candidate
-        if view.splits:
+        if service.splits:
             self._count_for_splits(now, failed=False)
-        if view.attempts is not None:
-            view.attempts.add((view.service, self.instance.name), error, now - self.since)
+        if service.attempts is not None:
+            service.attempts.add((service.name, self.instance.name), error, now - self.since)
         # Responses that arrive together say much the same about the instance's load. The last one
         # always counts, because no other would correct the estimates.
         if (
@@ -622,10 +623,10 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             or len(candidate.calls) <= 1
         ):
             averages.add_latency(now - self.since, now)
-            view.balancer.record_response(candidate, averages, load, now)
+            service.balancer.record_response(candidate, averages, load, now)
         if self._permit is not None:
             self._permit.succeeded(now)
-        view.balancer.ended(candidate, self._number)
+        service.balancer.ended(candidate, self._number)
         self._number = 0
 
     def failed(self, error: MicroosError, now: float) -> None:
@@ -676,9 +677,9 @@ class RoutedAttempt(msgspec.Struct, eq=False):
 
     def measure(self, error: BaseException, now: float) -> None:
         """Add an unsuccessful attempt to the instance's metrics, without affecting routing."""
-        view = self._endpoint.view
-        if view.attempts is not None:
-            view.attempts.add((view.service, self.instance.name), error, now - self.since)
+        service = self._endpoint.service
+        if service.attempts is not None:
+            service.attempts.add((service.name, self.instance.name), error, now - self.since)
 
     def timed_out(self, now: float, *, is_overtaken: bool = False) -> None:
         """Record that no response arrived in time.
@@ -710,7 +711,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._permit.failed(now, weight)
 
     def _count_for_splits(self, now: float, *, failed: bool) -> None:
-        for split in self._endpoint.view.splits:
+        for split in self._endpoint.service.splits:
             split.count(self.instance, now, failed=failed)
 
 

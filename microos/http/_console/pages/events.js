@@ -150,7 +150,7 @@ function TopicBrowser({ streams, idle_groups, searched }) {
     <div class="pane ${selected ? "picked" : ""}">
       <${PickList}
         label="Topics"
-        view="events"
+        page="events"
         items=${streams}
         selected=${name}
         badge=${renderBadge}

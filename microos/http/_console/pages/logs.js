@@ -61,7 +61,7 @@ function useTail(filters, meta, isBusy) {
     setRecords([]);
     buffer.current = [];
     if (!meta) return;
-    // The stream overlaps the search because clocks differ. The view removes the duplicates.
+    // The stream overlaps the search because clocks differ. The page removes the duplicates.
     const since = (meta.time - meta.duration_ms - CLOCK_SKEW_MS) / 1000;
     const onLine = (line) => buffer.current.push(recordOf(line));
     return api.subscribe(`/logs/tail?${filters}&since=${since}`, onLine);

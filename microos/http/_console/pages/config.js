@@ -396,7 +396,7 @@ function Documents({ documents, selected, onSaved }) {
     <div class="pane three ${selected ? "picked" : ""}">
       <${PickList}
         label="Documents"
-        view="config"
+        page="config"
         selected=${name}
         items=${documents.filter((doc) => doc.name.includes(filter))}
         badge=${renderRecentChange}

@@ -172,7 +172,7 @@ function DatabaseBrowser({ databases }) {
     <div class="pane ${selected ? "picked" : ""}">
       <${PickList}
         label="Databases"
-        view="databases"
+        page="databases"
         items=${databases}
         selected=${database.name}
         badge=${({ health }) =>

@@ -195,7 +195,7 @@ function BucketBrowser({ store }) {
   }
   return html`
     <div class="pane ${selected ? "picked" : ""}">
-      <${PickList} label="Buckets" view="store" items=${store.buckets} selected=${name} />
+      <${PickList} label="Buckets" page="store" items=${store.buckets} selected=${name} />
       <div>
         ${warnings}
         <${Replication} store=${store} />
