@@ -273,8 +273,8 @@ def free_ports(count: int) -> list[int]:
 
 
 def is_listening(port: str) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex((HOST, int(port))) == 0
+    with socket.socket() as sock:
+        return sock.connect_ex((HOST, int(port))) == 0
 
 
 def wait_listening(ports: Sequence[str], folder: Path) -> None:

@@ -8,7 +8,7 @@ metrics of calls to two services, plus a counter and a histogram of their own. E
 a predecessor that had the same traffic, and all of its metrics change between scrapes.
 
 The goal is a median below one second. The benchmark also reports the longest time for which the
-scraped node was unable to respond to a liveness probe.
+scraped node was unable to respond to a liveness request.
 """
 
 from __future__ import annotations
@@ -100,14 +100,14 @@ def get(url: str) -> tuple[float, str]:
 
 
 def scrape(url: str, stalls: list[float]) -> tuple[float, str]:
-    """Scrape the cluster while probing the node's event loop."""
+    """Scrape the cluster while pinging the node's event loop."""
     done = threading.Event()
 
-    def probe() -> None:
+    def ping() -> None:
         while not done.wait(0.05):
             stalls.append(get(f"{url}/health/live")[0])
 
-    thread = threading.Thread(target=probe)
+    thread = threading.Thread(target=ping)
     thread.start()
     try:
         return get(f"{url}/metrics/cluster")
@@ -151,7 +151,7 @@ def measure(processes: int, rounds: int) -> tuple[str, bool]:
         f"response                  {len(lines)} lines, {len(text) / 1e6:.1f} MB\n"
         f"scrape                    median {median:.3f} s, maximum {max(times):.3f} s "
         f"(goal: {GOAL:g} s)\n"
-        f"slowest liveness probe    {max(stalls):.3f} s\n"
+        f"slowest liveness request  {max(stalls):.3f} s\n"
     )
     return report, up == processes and has_ledger and median < GOAL
 

@@ -242,7 +242,9 @@ class LazyNode:
             self._node = None
             with _logging_errors():
                 block.__exit__(None, None, None)
-        with _logging_errors():  # The next use, such as a health probe, tries again.
+        with (
+            _logging_errors()
+        ):  # The next use, such as a request to a health endpoint, tries again.
             self._opened()
 
     def close(self) -> None:

@@ -18,11 +18,11 @@ from microos import Settings
 from microos._base import limits
 from microos._base.duration import DerivedTimeouts
 from microos._cluster.admission.admission import REMOVE_AFTER
-from microos._cluster.consensus.client.group import PROBE_INTERVAL
-from microos._cluster.consensus.feed.protocol import PROBE_AGE
+from microos._cluster.consensus.client.group import FRESHNESS_INTERVAL
+from microos._cluster.consensus.feed.protocol import CONFIRMATION_AGE
 from microos._cluster.consensus.feed.streamer import BATCH_INTERVAL
 from microos._cluster.consensus.member.driver import ANNOUNCE_DELAY
-from microos._cluster.consensus.quorum_probe import PROBE_TIMEOUT
+from microos._cluster.consensus.quorum_check import CHECK_TIMEOUT
 from microos._cluster.shutdown.handover import REPORT_INTERVAL
 from microos.event._replication import UNREACHABLE_AFTER
 from microos.event._subscriber import COMMIT_INTERVAL
@@ -113,7 +113,9 @@ def test_the_numbers_in_the_guarantees_match_the_code() -> None:
     """Covers the limits and defaults that other tests scale down or don't reach."""
     lan, wan, mib = Settings.lan(), Settings.wan(), limits.MIB
     lan_failover, wan_failover = (
-        PROBE_AGE + PROBE_INTERVAL + DerivedTimeouts(each.raft.election_timeout_max).failover
+        CONFIRMATION_AGE
+        + FRESHNESS_INTERVAL
+        + DerivedTimeouts(each.raft.election_timeout_max).failover
         for each in (lan, wan)
     )
     phrases = [
@@ -156,7 +158,7 @@ def test_the_numbers_in_the_guarantees_match_the_code() -> None:
         f"`shutdown.stall_timeout` ({lan.shutdown.stall_timeout:g} s)",
         f"exceed the limit by {1 / FILL_SHARE:.0%}",
         f"makes no progress for {UNREACHABLE_AFTER:g} s",
-        f"no read barrier succeeds within {PROBE_TIMEOUT} s",
+        f"no read barrier succeeds within {CHECK_TIMEOUT} s",
         f"({wan.gossip.probe_timeout_max:g} s in the `wan` preset)",
         f"After {FORWARD_AFTER} s, another owner forwards",
         f"within {lan_failover:g} s ({wan_failover:g} s with the `wan` preset)",

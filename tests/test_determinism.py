@@ -53,7 +53,7 @@ EXEMPT = {
     "aio.py": ("*", "asyncio applications"),
     "blocking.py": ("*", "threaded applications"),
     "event/_kafka/": ("*", "clients of real servers"),
-    "_cluster/engines.py": ("_probe", "probes real servers in threads"),
+    "_cluster/engines.py": ("_ping", "pings real servers in threads"),
     "kv/_engine_client.py": ("*", "clients of real servers"),
     "kv/_redis.py": ("*", "clients of real servers"),
     "kv/_memcached.py": ("*", "clients of real servers"),

@@ -91,7 +91,7 @@ class Engine:
         self._node = node
 
     def is_reported_down(self) -> bool:
-        findings = self._node.monitor.findings(probe=True)
+        findings = self._node.monitor.findings(test_network=True)
         return any(each.check == "engine_down" for each in findings)
 
 
@@ -407,7 +407,7 @@ def test_an_outage_or_a_failover_is_never_a_rejection(
 ) -> None:
     caplog.set_level("INFO")
     monkeypatch.setattr("microos.db._service.CHECK_INTERVAL", 0.2)
-    monkeypatch.setattr("microos._cluster.engines.PROBE_INTERVAL", 0.2)
+    monkeypatch.setattr("microos._cluster.engines.PING_INTERVAL", 0.2)
     for module in ("microos._cluster.engines", "microos.db._service"):
         monkeypatch.setattr(f"{module}.STARTUP_TIMEOUT", PATIENCE)
     with contextmanager(SETUPS[name])(name, request) as (url, faults), opened(url) as store:
@@ -525,8 +525,8 @@ def test_a_memcached_that_requires_a_login_fails_at_startup(tmp_path: Path) -> N
 def test_a_memcached_with_too_many_connections_does_not_reject_a_scan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # A probe that closes its connection could make room for the scan.
-    monkeypatch.setattr("microos._cluster.engines.PROBE_INTERVAL", 100 * PATIENCE)
+    # A ping that closes its connection could make room for the scan.
+    monkeypatch.setattr("microos._cluster.engines.PING_INTERVAL", 100 * PATIENCE)
     with running_cache("memcached", "-c", "64", "-t", "1") as server, opened(server.url) as store:
         with ExitStack() as stack:
             for _ in range(64):

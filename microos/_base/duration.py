@@ -35,22 +35,22 @@ class DerivedTimeouts(Struct, frozen=True):
         return max(1.0, self.election / 2)
 
     @property
-    def urgent_probe(self) -> float:
+    def urgent_keepalive(self) -> float:
         """How long a link may be silent before it is redialed, if a lease or Raft depends on it."""
         return max(0.05, self.election / 8)
 
     @property
-    def routine_probe(self) -> float:
-        """How long any other probe may go unacknowledged before its connection is redialed."""
-        return max(0.5, 2 * self.urgent_probe)
+    def routine_keepalive(self) -> float:
+        """How long any other keepalive may go unacknowledged before its connection is redialed."""
+        return max(0.5, 2 * self.urgent_keepalive)
 
     @property
     def failover(self) -> float:
         """The time before a client fails over from an unresponsive, leaderless or removed member.
 
-        It outlasts the replacement of a dropped link, whose probe is sent up to a second late.
+        It outlasts the replacement of a dropped link, whose keepalive is sent up to a second late.
         """
-        return 1.0 + 2 * self.routine_probe
+        return 1.0 + 2 * self.routine_keepalive
 
     @property
     def ttl_min(self) -> float:
@@ -95,8 +95,8 @@ class DerivedTimeouts(Struct, frozen=True):
     def survives_dropped_connection(self, ttl: float) -> bool:
         """Return whether a lease outlasts the replacement of the link that carries its renewals.
 
-        The next renewal reveals the drop. After the probe has timed out, the replacement takes up
-        to one retry interval, and the renewal may then need another.
+        The next renewal reveals the drop. After the keepalive has timed out, the replacement takes
+        up to one retry interval, and the renewal may then need another.
         """
-        recovery = self.urgent_probe + 2 * self.renewal_retry
+        recovery = self.urgent_keepalive + 2 * self.renewal_retry
         return self.renewal_interval(ttl) + recovery < self.lease(ttl)

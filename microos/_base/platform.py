@@ -12,7 +12,7 @@
     dying with the parent       a signal from the kernel     a thread, which needs the GIL
     returning freed memory      malloc_trim                  none; the allocator does it
 
-Wherever possible, a function probes for the interface rather than for the operating system. That
+Wherever possible, a function checks for the interface rather than for the operating system. That
 also covers sandboxes that lack part of Linux, and lets the tests run the fallbacks on Linux.
 
 Source: proc(5), tcp(7) and unix(7) on Linux; fsync(2), fcntl(2) and ps(1) on macOS.
@@ -231,10 +231,10 @@ def peer_process_id(sock: socket.socket) -> int | None:
 def interface_addresses() -> list[str]:
     """Return the primary IPv4 address of each network interface."""
     found = []
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, name in socket.if_nameindex():
             with suppress(OSError):
-                request = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+                request = fcntl.ioctl(sock, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
                 found.append(socket.inet_ntoa(request[20:24]))
     return found
 

@@ -430,8 +430,8 @@ async def serve(
             opened.append(node)
             await on_open(node)
             apply_requests()
-            # Keep the HTTP server running during the handover, so that liveness probes continue to
-            # succeed.
+            # Keep the HTTP server running during the handover, so that liveness requests continue
+            # to succeed.
             async with _serving_http(server, node), trio.open_nursery() as nursery:
                 nursery.start_soon(fail, node)
                 nursery.start_soon(leave, node)

@@ -134,7 +134,8 @@ def main(arguments: Sequence[str]) -> int:
     if options.workers is None:
         return process(None)
     if options.http is not None:
-        # All workers accept from one socket, so the probes respond as long as any of them runs.
+        # All workers accept from one socket, so the health endpoints respond as long as any of them
+        # runs.
         try:
             process = replace(process, http=listen(options.http))
         except MicroosError as error:
@@ -217,7 +218,7 @@ class ServiceProcess:
                     link.report("left")
 
             if link is not None:
-                features_of(node).probes.unready_workers = lambda: link.unready_workers
+                features_of(node).health_endpoints.unready_workers = lambda: link.unready_workers
                 link.report("opened")
             features_of(node).kernel.tasks.spawn(report_ready)
 

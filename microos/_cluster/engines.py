@@ -1,7 +1,7 @@
 """Monitors the external engines, such as Redis and Kafka, that a node's settings name.
 
-    first probe ─ fails ─▶ `open` raises, naming the setting
-         └─▶ a probe every 2 s ─▶ log events, and the `engine_down` finding
+    first ping ─ fails ─▶ `open` raises, naming the setting
+         └─▶ a ping every 2 s ─▶ log events, and the `engine_down` finding
 
 The monitor only reports. Operations never consult it, so they resume as soon as the engine does.
 
@@ -25,11 +25,11 @@ from microos._cluster.telemetry import NodeTelemetry
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, SettingsError, UnavailableError
 
-PROBE_INTERVAL = 2.0
-"""Seconds between the probes of an engine."""
+PING_INTERVAL = 2.0
+"""Seconds between the pings of an engine."""
 
-PROBE_TIMEOUT = 15.0
-"""Seconds after which an engine is reported as down, although its probe hasn't returned."""
+PING_TIMEOUT = 15.0
+"""Seconds after which an engine is reported as down, although its ping hasn't returned."""
 
 STARTUP_TIMEOUT = 3.0
 """Seconds for which `open` retries an unreachable engine, which may be starting too."""
@@ -42,14 +42,14 @@ class _Engine:
     setting: str
     url: str
     """The URL without its credentials."""
-    probe: Callable[[], object]
+    ping: Callable[[], object]
     problem: str = ""
     since: float = 0.0
     """When `problem` began, on the node's clock."""
 
 
 class EngineMonitor:
-    """Probes a node's engines at startup, and periodically from then on."""
+    """Pings a node's engines at startup, and periodically from then on."""
 
     def __init__(self, local: LocalNode, tasks: NodeTasks, telemetry: NodeTelemetry) -> None:
         self._clock = local.runtime.clock
@@ -60,21 +60,21 @@ class EngineMonitor:
         # Busy handlers can exhaust trio's default limiter. Each engine needs at most one thread.
         self._limiter = trio.CapacityLimiter(inf)
 
-    def add(self, setting: str, url: str, probe: Callable[[], object]) -> None:
+    def add(self, setting: str, url: str, ping: Callable[[], object]) -> None:
         """Monitor an engine. Only engines that are added before the node starts can fail `open`.
 
         Args:
             setting: The name of the setting that holds `url`.
-            probe: A blocking function that returns within seconds. It raises `SettingsError` if the
+            ping: A blocking function that returns within seconds. It raises `SettingsError` if the
                 engine rejects the credentials or is unsuitable, and `UnavailableError` if the
                 engine can't be reached.
         """
-        engine = _Engine(setting, redact_url(url), probe)
+        engine = _Engine(setting, redact_url(url), ping)
         self._engines.append(engine)
         self._tasks.on_start(partial(self._watch, engine))
 
     async def verify(self) -> None:
-        """Probe every engine before the node joins its cluster.
+        """Ping every engine before the node joins its cluster.
 
         Raises:
             SettingsError: If an engine rejects the credentials or is unsuitable.
@@ -82,7 +82,7 @@ class EngineMonitor:
         """
         deadline = self._clock.now() + STARTUP_TIMEOUT
         for engine in self._engines:
-            while (error := await self._probe(engine)) is not None:
+            while (error := await self._ping(engine)) is not None:
                 problem = _describe(engine, error)
                 if isinstance(error, SettingsError):
                     raise SettingsError([f"{engine.setting}: {problem}"]) from None
@@ -104,21 +104,21 @@ class EngineMonitor:
 
     async def _watch(self, engine: _Engine) -> None:
         while True:
-            await self._clock.sleep_until(self._clock.now() + PROBE_INTERVAL)
+            await self._clock.sleep_until(self._clock.now() + PING_INTERVAL)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._report_silence, engine)
-                self._record(engine, await self._probe(engine))
+                self._record(engine, await self._ping(engine))
                 nursery.cancel_scope.cancel()
 
     async def _report_silence(self, engine: _Engine) -> None:
         """A frozen server still acknowledges TCP keepalives, so a query can block indefinitely."""
-        await self._clock.sleep_until(self._clock.now() + PROBE_TIMEOUT)
-        self._record(engine, UnavailableError(f"no response within {PROBE_TIMEOUT:g} s"))
+        await self._clock.sleep_until(self._clock.now() + PING_TIMEOUT)
+        self._record(engine, UnavailableError(f"no response within {PING_TIMEOUT:g} s"))
 
-    async def _probe(self, engine: _Engine) -> MicroosError | None:
+    async def _ping(self, engine: _Engine) -> MicroosError | None:
         try:
             await trio.to_thread.run_sync(
-                engine.probe, abandon_on_cancel=True, limiter=self._limiter
+                engine.ping, abandon_on_cancel=True, limiter=self._limiter
             )
         except MicroosError as error:
             return error

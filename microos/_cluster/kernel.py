@@ -8,7 +8,7 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     access      the authorization policy         ring            key ownership
     gateway     requests of untrusted clients    paths           data paths outside this thread
     readiness   why the node isn't ready         shutdown        draining and handovers
-    engines     probes of external engines       denials         the requests that were denied
+    engines     pings of external engines        denials         the requests that were denied
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
@@ -26,7 +26,7 @@ from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.member.leader_watch import LeaderWatch
 from microos._cluster.consensus.parts import GroupParts
-from microos._cluster.consensus.quorum_probe import QuorumProbe
+from microos._cluster.consensus.quorum_check import QuorumCheck
 from microos._cluster.consensus.role import RaftRole
 from microos._cluster.consensus.state_machines import StateMachineRegistry
 from microos._cluster.denials import DenialLog
@@ -134,10 +134,10 @@ class Kernel:
         self.telemetry.subscribe(BecameLeader, self.reencryption.start)
         self.admission = None if keys is None else self._create_admission(keys)
         """Admits and revokes members, if the cluster uses join tokens."""
-        self.quorum_probe = QuorumProbe(local, self.calls, self.members, self.log)
-        self.tasks.on_start(self.quorum_probe.run)
+        self.quorum_check = QuorumCheck(local, self.calls, self.members, self.log)
+        self.tasks.on_start(self.quorum_check.run)
         self.shutdown = ShutdownSequence(
-            local, self.telemetry, self.transport, self.members, self.log, self.quorum_probe
+            local, self.telemetry, self.transport, self.members, self.log, self.quorum_check
         )
 
         # This node's role in the Raft group.
@@ -219,7 +219,7 @@ class Kernel:
         self.calls.serve_untrusted(MEMBERS, table.serve, while_draining=True)
 
     def _join_as_untrusted_client(self, parts: GroupParts, keys: RegisteredKeys) -> None:
-        client = UntrustedClient(parts, keys, self.log, self.finder.seeds, self.quorum_probe)
+        client = UntrustedClient(parts, keys, self.log, self.finder.seeds, self.quorum_check)
         self.state_machines.register(ClientRoster())
         self.state_machines.register(keys.registry, client.on_registry_event)
         self.tasks.on_start(client.run)

@@ -70,7 +70,7 @@ class NodeReadiness:
         """Why peers can't connect to this node (`monitor/_dial_back.py`), or an empty string."""
 
     def add_condition(self, missing: Callable[[], str]) -> None:
-        """Add a condition that must be met before `Node.wait_ready()` and readiness probes pass.
+        """Add a condition that `Node.wait_ready()` and the readiness endpoint wait for.
 
         Args:
             missing: Returns a description of the data that the node still lacks, or an empty string
@@ -179,7 +179,7 @@ class NodeReadiness:
         self._telemetry.emit("node", diagnostic)
 
     async def poll_conditions(self) -> None:
-        """Poll the readiness conditions, so that they latch even if no probe checks them."""
+        """Poll the readiness conditions, so that they latch even if nobody asks for them."""
         await self.wait_ready()
         report_at = self._clock.now() + LOG_WAITING_AFTER
         while reason := self.missing_data():

@@ -37,7 +37,7 @@ from microos._net.handshake import (
     HandshakeConnection,
     Hello,
     LinkAck,
-    LinkProbe,
+    LinkKeepalive,
     UseData,
     decode_link_message,
     link_frame,
@@ -46,7 +46,7 @@ from microos._net.link import LINGER
 from microos._net.network import ByteStream
 from microos._net.resumption import (
     CONNECTION_ERRORS,
-    IDLE_BEFORE_PROBE,
+    IDLE_BEFORE_KEEPALIVE,
     ConnectionWatchdog,
     ReplayBuffer,
     Watchdogs,
@@ -66,16 +66,16 @@ LOOP_ENDPOINTS_MAX = 200
 """How many endpoints are listed in `DataAccepted`, which must fit in one frame."""
 
 CHECK_INTERVAL = 5.0
-"""Seconds between checks for unused connections, and between the dialer's probes of an idle one.
+"""Seconds between checks for unused connections, and between a dialer's keepalives on an idle one.
 
-The probes also keep NAT mappings and proxies alive.
+The keepalives also keep NAT mappings and proxies alive.
 """
 
 FINAL_READS_MAX = 256
 """Enough reads to empty a socket's buffer, but not to follow a peer that keeps sending."""
 
 CONTROL_FRAMES_MAX = 16
-"""Maximum probes and acks behind a backlog. Bounds memory use if a peer probes but never reads."""
+"""Maximum keepalives and acks behind a backlog. Bounds memory use if a peer never reads."""
 
 IDLE_AFTER = 180.0
 """Seconds after which an unused connection is closed."""
@@ -126,9 +126,9 @@ class DataConnection:
         self.is_used = False
         """Whether a frame has been sent since the node's thread last reset this flag."""
         self.replay = ReplayBuffer(id, self.node_id, connection.unread, watchdogs.links.clock.now())
-        # The acceptor normally never probes, because the dialer may be a thread that only reads
-        # while it makes a call or sends its own probe.
-        idle_after = IDLE_BEFORE_PROBE if inbound else CHECK_INTERVAL
+        # The acceptor normally sends no keepalives, because the dialer may be a thread that only
+        # reads while it makes a call or sends its own keepalive.
+        idle_after = IDLE_BEFORE_KEEPALIVE if inbound else CHECK_INTERVAL
         self.watchdog = ConnectionWatchdog(watchdogs, self, idle_after)
         self.transport: StreamTransport | None = None
         self._on_frames: Callable[[list[bytes], float], None] = do_nothing
@@ -193,7 +193,7 @@ class DataConnection:
             if transport.is_backlogged and transport.backlog > self._backlog_max:
                 self.close()  # Only a peer that ignores flow control can cause such a backlog.
 
-    def _send_control(self, kind: type[LinkProbe | LinkAck]) -> None:
+    def _send_control(self, kind: type[LinkKeepalive | LinkAck]) -> None:
         if self.transport is None:
             return
         self._queued_controls = self._queued_controls + 1 if self.transport.is_backlogged else 0
@@ -233,10 +233,10 @@ class DataConnection:
 
     def _receive_control(self, channel: Channel, body: bytes) -> None:
         message = decode_link_message(body) if channel is Channel.LINK else None
-        if not isinstance(message, LinkProbe | LinkAck):
+        if not isinstance(message, LinkKeepalive | LinkAck):
             raise RemoteProtocolError("a data connection only carries the RPC and STORE channels")
         self.replay.acknowledge(message.received)
-        if isinstance(message, LinkProbe):
+        if isinstance(message, LinkKeepalive):
             self._send_control(LinkAck)
 
     def _switch(self, stream: ByteStream, peer_received: int) -> None:
@@ -273,8 +273,8 @@ class DataConnection:
 
     # The `ResumableConnection` interface, which the node's thread uses.
 
-    def send_probe(self) -> None:
-        self.scheduler.call_threadsafe(partial(self._send_control, LinkProbe))
+    def send_keepalive(self) -> None:
+        self.scheduler.call_threadsafe(partial(self._send_control, LinkKeepalive))
 
     def switch(self, stream: ByteStream, peer_received: int) -> None:
         self.scheduler.call_threadsafe(partial(self._switch, stream, peer_received))

@@ -3,7 +3,7 @@
     dialer                                 acceptor
       preface, Hello ─────────────────────▶
                      ◀───────────────────── preface, Hello    (or Bye, with a reason for rejection)
-      UseLink, frames … ──────────────────▶                   (or Bye, if it was only a probe)
+      UseLink, frames … ──────────────────▶                   (or Bye, if it was only a test)
                      ◀───────────────────── frames …
 
 If the cluster has a secret, a TLS handshake comes first and protects all of these messages
@@ -17,7 +17,7 @@ If the cluster has a secret, a TLS handshake comes first and protects all of the
 Each proof covers its sender's role, both nonces and the connection's two addresses.
 
 After reading the peer's `Hello`, the dialer decides whether to use the connection as a link, so
-dialing just to probe an address never disturbs an active link.
+dialing just to test an address never disturbs an active link.
 
 `Bye` is always the last frame that a node sends, and the receiver responds by closing the
 connection. The sender keeps reading until the connection is closed, to avoid a TCP reset that could
@@ -36,9 +36,9 @@ Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 | 3 | AdmissionResponse | secrets, number, traffic key, changes, members |
 | 4 | UseData | endpoint, connection ID |
 | 5 | DataAccepted | loop endpoints |
-| 7 | PathProbe | dial back, padding |
+| 7 | PathRequest | dial back, padding |
 | 8 | PathResponse | source, dial back, padding |
-| 9 | LinkProbe | received |
+| 9 | LinkKeepalive | received |
 | 10 | LinkAck | received |
 | 12 | Bye | reason |
 | 13 | ResumeRequest | connection ID, generation, start, sent, received, is receiving |
@@ -163,25 +163,25 @@ class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The number of secrets, counting from the oldest, that a revoked member knows."""
 
 
-class PathProbe(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Replaces `UseLink` on a connection that only tests the network (`path_probe.py`)."""
+class PathRequest(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Replaces `UseLink` on a connection that only tests the network (`reachability.py`)."""
 
     dial_back: bool = False
-    """Whether the acceptor should probe the address in the dialer's `Hello`."""
+    """Whether the acceptor should test the address in the dialer's `Hello`."""
     padding: Annotated[bytes, msgspec.Meta(max_length=16 * limits.KIB)] = b""
 
 
 class PathResponse(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Responds to a `PathProbe`, and echoes its padding."""
+    """Responds to a `PathRequest`, and echoes its padding."""
 
     source: Annotated[str, msgspec.Meta(max_length=HOST_LENGTH)]
     """The host that the connection came from."""
     dial_back: Annotated[str, msgspec.Meta(max_length=32)]
-    """A `ProbeOutcome`, `failed` if the reason is withheld, or empty if no dial was made."""
+    """A `TcpOutcome`, `failed` if the reason is withheld, or empty if no dial was made."""
     padding: bytes
 
 
-class LinkProbe(msgspec.Struct, frozen=True, array_like=True, tag=9):
+class LinkKeepalive(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """Acknowledges input like `LinkAck`, and asks the peer to do the same."""
 
     received: int
@@ -233,9 +233,9 @@ LinkMessage = (
     | DataAccepted
     | AdmissionRequest
     | AdmissionResponse
-    | PathProbe
+    | PathRequest
     | PathResponse
-    | LinkProbe
+    | LinkKeepalive
     | LinkAck
     | ResumeRequest
     | ResumeResponse

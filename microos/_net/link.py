@@ -1,8 +1,8 @@
 """An established connection to a peer (a link), with its reader, writer and liveness checks.
 
-    outbox    ─┐                    ┌─▶ LinkProbe: send LinkAck · Bye: close
-    LinkProbe, ├─▶ stream ──────────┤
-    LinkAck   ─┘                    └─▶ every other frame ─▶ `frame`
+    outbox        ─┐                    ┌─▶ LinkKeepalive: send LinkAck · Bye: close
+    LinkKeepalive, ├─▶ stream ──────────┤
+    LinkAck       ─┘                    └─▶ every other frame ─▶ `frame`
 
 A node may have two connections to the same peer. `peer.py` decides which one is the active link,
 and only that connection drains the outbox.
@@ -25,7 +25,7 @@ from microos._net.handshake import (
     HandshakeConnection,
     Hello,
     LinkAck,
-    LinkProbe,
+    LinkKeepalive,
     UseLink,
     decode_link_message,
     link_frame,
@@ -36,8 +36,8 @@ from microos._net.resumption import LATE_TIMER, ConnectionWatchdog, ReplayBuffer
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 
-SUSPECT_PROBE_WAIT = 1.0
-"""Seconds to wait for any data after probing a link that is already suspected to be broken."""
+SUSPECT_KEEPALIVE_WAIT = 1.0
+"""Seconds to wait for any data after a keepalive on a link that is suspected to be broken."""
 
 LINGER = 2.0
 """Seconds to keep reading from a link after it has been replaced."""
@@ -93,7 +93,7 @@ class PeerLink:
 
         self._links = links
         self._clock = links.clock
-        self._quiet_max = 1.5 * links.timeouts.urgent_probe
+        self._quiet_max = 1.5 * links.timeouts.urgent_keepalive
         """Seconds after which the response to a Raft heartbeat is overdue."""
         self._scope = trio.CancelScope()
         self._reading = self._writing = trio.CancelScope()
@@ -105,7 +105,7 @@ class PeerLink:
         """Bytes to write before any new frames, such as the rest of an inline write."""
         self._must_flush = False
         """Whether the TLS stream holds ciphertext from an inline write that must be flushed."""
-        self._control: type[LinkProbe | LinkAck] | None = None
+        self._control: type[LinkKeepalive | LinkAck] | None = None
         """The link message to send ahead of all other frames."""
         self._bye_reason = ""
         self._discards_input = False
@@ -225,16 +225,16 @@ class PeerLink:
     def _receive(self, body: bytes) -> bool:
         """Process a link message, and return whether it was `Bye`."""
         match decode_link_message(body):
-            case (LinkProbe(received) | LinkAck(received)) as message:
+            case (LinkKeepalive(received) | LinkAck(received)) as message:
                 self.replay.acknowledge(received)
                 self.watchdog.is_waiting()  # This cancels its timer.
-                if isinstance(message, LinkProbe):
+                if isinstance(message, LinkKeepalive):
                     self._send_ack()
             case Bye():
                 self.received_bye = True
             case other:
                 raise RemoteProtocolError(
-                    f"expected LinkProbe, LinkAck or Bye, got {type(other).__name__}"
+                    f"expected LinkKeepalive, LinkAck or Bye, got {type(other).__name__}"
                 )
         return self.received_bye
 
@@ -295,12 +295,12 @@ class PeerLink:
 
         Args:
             channel: The channel of the frames. Leases and elections can't wait for the routine
-                probe, so their frames may be accompanied by an urgent one.
+                keepalive, so their frames may be accompanied by an urgent one.
         """
         if channel is _SESSION or (
             channel is _RAFT and self._clock.now() > self.replay.received_at + self._quiet_max
         ):
-            self.watchdog.probe(urgent=True)
+            self.watchdog.check_alive(urgent=True)
         has_waiter = self.outbox is not None and self.outbox.on_drained is not None
         if self._idle and self.stream.can_send_nowait and not (self._awake.is_set() or has_waiter):
             self._write_inline()
@@ -364,18 +364,18 @@ class PeerLink:
         def check() -> None:
             if self.ended or self.replay.received > received:
                 return
-            if self._clock.now() > asked_at + SUSPECT_PROBE_WAIT + LATE_TIMER:
+            if self._clock.now() > asked_at + SUSPECT_KEEPALIVE_WAIT + LATE_TIMER:
                 self.abort_unless_responsive()
             else:
                 self.abort()
 
-        self.watchdog.probe()
-        self._clock.call_at(asked_at + SUSPECT_PROBE_WAIT, check)
+        self.watchdog.check_alive()
+        self._clock.call_at(asked_at + SUSPECT_KEEPALIVE_WAIT, check)
 
     # The rest of the `ResumableConnection` interface.
 
-    def send_probe(self) -> None:
-        self._control = LinkProbe
+    def send_keepalive(self) -> None:
+        self._control = LinkKeepalive
         self._awake.set()
 
     def switch(self, stream: ByteStream, peer_received: int) -> None:

@@ -152,7 +152,7 @@ class LinkManager:
         self._leaving = False
         self._on_admission: AdmissionHandler | None = None
         self._on_control: Callable[[ByteStream], Awaitable[None]] | None = None
-        self._on_probe: Callable[[HandshakeConnection], Awaitable[None]] | None = None
+        self._on_reachability_test: Callable[[HandshakeConnection], Awaitable[None]] | None = None
         self.after_frames: Callable[[], None] = do_nothing
         """Called once the frames of a read have been delivered, to process them as a batch."""
         self.counters: Counter[str] = Counter()
@@ -173,9 +173,11 @@ class LinkManager:
         """Pass the command line's connections to `handler`."""
         self._on_control = handler
 
-    def serve_probes(self, handler: Callable[[HandshakeConnection], Awaitable[None]]) -> None:
-        """Pass the connections of path probes (`path_probe.py`) to `handler`."""
-        self._on_probe = handler
+    def serve_reachability_tests(
+        self, handler: Callable[[HandshakeConnection], Awaitable[None]]
+    ) -> None:
+        """Pass the connections of reachability tests (`reachability.py`) to `handler`."""
+        self._on_reachability_test = handler
 
     # Public operations.
 
@@ -261,7 +263,7 @@ class LinkManager:
         """Open a new connection to find out which node, if any, is listening at an address.
 
         The new connection becomes the link to that process. If a link already exists, the existing
-        link is kept instead and probed immediately. This method requires `run` to be active.
+        link is kept instead and checked immediately. This method requires `run` to be active.
 
         Args:
             address: A numeric address.
@@ -297,10 +299,10 @@ class LinkManager:
         self._drop_outbox(peer)
         self.on_diagnostic(LinkLost(node_id, boot, clean=True))
 
-    def probe(self, node_id: NodeId) -> None:
+    def check_alive(self, node_id: NodeId) -> None:
         """Check whether the link to a node has been dropped, because a message is overdue."""
         if (peer := self._peers.get(node_id)) is not None and peer.link is not None:
-            peer.link.watchdog.probe(urgent=True)
+            peer.link.watchdog.check_alive(urgent=True)
 
     def reset_backoff(self, node_id: NodeId) -> None:
         """Reset the reconnect backoff for a node that gossip reports as alive."""
@@ -438,7 +440,7 @@ class LinkManager:
                     reply = link_frame(response)
                 else:
                     self._require_authentication(connection, flags)
-                if not (reply or flags & (wire.FLAG_CONTROL | wire.FLAG_PROBE)):
+                if not (reply or flags & (wire.FLAG_CONTROL | wire.FLAG_REACHABILITY)):
                     link, reply = await self._respond_to_hello(connection)
             except WrongClusterError:
                 self.reports.foreign_connection(source, "wrong_cluster")
@@ -463,8 +465,8 @@ class LinkManager:
         elif flags & wire.FLAG_CONTROL:
             self._handshakes.pop(connection, None)
             await self._control(connection.stream)
-        elif flags & wire.FLAG_PROBE and self._on_probe is not None:
-            await self._on_probe(connection)
+        elif flags & wire.FLAG_REACHABILITY and self._on_reachability_test is not None:
+            await self._on_reachability_test(connection)
 
     def _require_authentication(self, connection: HandshakeConnection, flags: int) -> None:
         """Reject a peer that has proved nothing, except for commands on the Unix socket.
@@ -508,7 +510,7 @@ class LinkManager:
         await connection.stream.send_all(preface + link_frame(self.me()))
         response = await connection.message()
         if isinstance(response, Bye):
-            return None, b""  # The dialer was only probing the address.
+            return None, b""  # The dialer was only testing the address.
         # The dialer can delay its response until after it has been revoked.
         rejection = rejection or self.admit(hello, connection.certified_key)
         if isinstance(response, UseData) and not (rejection or self._leaving):
@@ -620,7 +622,7 @@ class LinkManager:
         elif self._leaving or self._nursery is None:
             bye_reason = "leave"
         elif peer is not None and peer.link is not None and peer.link.boot == hello.boot:
-            peer.link.watchdog.probe(urgent=True)
+            peer.link.watchdog.check_alive(urgent=True)
             bye_reason = "duplicate"
         if self._nursery is None:
             pass  # `run` has exited, so the caller drops the connection.

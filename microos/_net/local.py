@@ -157,10 +157,10 @@ def _behind_symlink(path: Path) -> Path:
 
 def listener_pid(path: Path) -> int | None:
     """Return the process that listens on a socket, 0 if it is unknown, or None if none does."""
-    with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
-        probe.settimeout(1.0)
-        probe.connect(str(_behind_symlink(path)))
-        return peer_process_id(probe) or 0
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as sock:
+        sock.settimeout(1.0)
+        sock.connect(str(_behind_symlink(path)))
+        return peer_process_id(sock) or 0
     return None
 
 

@@ -10,7 +10,7 @@ the other must report it as lost too:
 | dialed by the same side | It replaces the first, which the dialer must have lost. |
 | dialed after using the first | It replaces the first, which the dialer must have lost. |
 | dialed by the lower boot ID | It replaces the first, whose dialer sends `Bye(duplicate)`. |
-| dialed by the higher boot ID | It becomes the spare, and the first is probed for liveness. |
+| dialed by the higher boot ID | It becomes the spare, and the first gets a keepalive. |
 
 The process with the higher boot ID closes its outbound connection as soon as it accepts the peer's
 inbound connection. Until then, both connections remain usable. The spare never becomes the link,

@@ -2,7 +2,7 @@
 
 A firewall or NAT can forget a connection, and a proxy can swallow it while still sending TCP ACKs.
 From one end, that is indistinguishable from a peer that is suspended, holds the GIL, or sits behind
-a slow network. When a probe goes unacknowledged, either end therefore dials a second connection
+a slow network. When a keepalive goes unacknowledged, either end therefore dials a second connection
 beside the silent one, and the two ends compare their byte counts:
 
     dialer                                          acceptor
@@ -58,10 +58,10 @@ from microos._security.user_credential import UserCredential
 from microos._telemetry.log_record import log_event
 from microos.errors import RemoteProtocolError
 
-IDLE_BEFORE_PROBE = 10.0
-"""Seconds without an acknowledgment after which a connection is probed, even if it is idle."""
+IDLE_BEFORE_KEEPALIVE = 10.0
+"""Seconds without an acknowledgment after which a connection gets a keepalive, even if idle."""
 
-PROBE_WAIT = 5.0
+KEEPALIVE_WAIT = 5.0
 """Further seconds after which an unreachable host, or a stalled replacement, is given up."""
 
 LATE_TIMER = 1.0
@@ -71,7 +71,7 @@ In that case, the peer's response may still be waiting unread in the socket.
 """
 
 ACK_AFTER_BYTES = limits.MIB
-"""The receiver acknowledges this many bytes without waiting for a probe."""
+"""The receiver acknowledges this many bytes without waiting for a keepalive."""
 
 COMMIT = b"\x01"
 OFFSET_SIZE = 8
@@ -92,7 +92,7 @@ class ReplayBuffer:
         """A random number that identifies the connection across replacements."""
         self.sent = 0
         self.acknowledged = 0
-        """The highest byte count that the peer has reported in a `LinkProbe` or `LinkAck`."""
+        """The highest byte count that the peer has reported in a `LinkKeepalive` or `LinkAck`."""
         self.received = received
         self.received_at = self.acknowledged_at = now
         self.ack_due = ACK_AFTER_BYTES
@@ -123,7 +123,7 @@ class ReplayBuffer:
             self._trim(count)
 
     def report(self) -> int:
-        """Return the byte count for an outgoing `LinkProbe` or `LinkAck`."""
+        """Return the byte count for an outgoing `LinkKeepalive` or `LinkAck`."""
         self.ack_due = self.received + ACK_AFTER_BYTES
         return self.received
 
@@ -180,7 +180,7 @@ class ResumableConnection(Protocol):
     stream: ByteStream
     replay: ReplayBuffer
 
-    def send_probe(self) -> None: ...
+    def send_keepalive(self) -> None: ...
     def switch(self, stream: ByteStream, peer_received: int) -> None: ...
     def abort(self) -> None: ...
 
@@ -280,29 +280,29 @@ class Watchdogs:
 
 
 class ConnectionWatchdog:
-    """Probes one connection, and replaces it if it has been dropped.
+    """Sends keepalives on one connection, and replaces it if it has been dropped.
 
     Args:
-        idle_after: Seconds without an acknowledgment after which the connection is probed.
+        idle_after: Seconds without an acknowledgment after which the connection gets a keepalive.
     """
 
     def __init__(
         self,
         watchdogs: Watchdogs,
         connection: ResumableConnection,
-        idle_after: float = IDLE_BEFORE_PROBE,
+        idle_after: float = IDLE_BEFORE_KEEPALIVE,
     ) -> None:
         self.connection = connection
         self.has_written = False
-        """Whether frames were written since the last probe, so that the next check sends one."""
+        """Whether frames were written since the last keepalive, so the next check sends one."""
         self._watchdogs = watchdogs
         self._links = watchdogs.links
         self._clock = watchdogs.links.clock
         self._replay = connection.replay
         self._idle_after = idle_after
         self._awaited: int | None = None
-        """The offset of the outstanding probe."""
-        self._opened_at = self._probed_at = self._clock.now()
+        """The offset of the outstanding keepalive."""
+        self._opened_at = self._keepalive_at = self._clock.now()
         self._round_trip = 0.0
         self._sustained_round_trip = 0.0
         """The shorter of the last two round trips, which a single pause doesn't affect."""
@@ -327,56 +327,58 @@ class ConnectionWatchdog:
         self._awaited = None
         self._schedule_dial(inf)
 
-    # Probes.
+    # Keepalives.
 
     def is_waiting(self) -> bool:
-        """Return whether a probe is outstanding, after taking note of any acknowledgment."""
+        """Return whether a keepalive is outstanding, after taking note of any acknowledgment."""
         if self._awaited is not None and self._replay.acknowledged > self._awaited:
-            if self._switched_at < self._probed_at:  # Otherwise, it includes the outage.
-                sample = self._replay.acknowledged_at - self._probed_at
+            if self._switched_at < self._keepalive_at:  # Otherwise, it includes the outage.
+                sample = self._replay.acknowledged_at - self._keepalive_at
                 self._sustained_round_trip = min(sample, self._round_trip)
                 self._round_trip = sample
             self._awaited = None
             self._schedule_dial(inf)
         return self._awaited is not None
 
-    def probe(self, *, urgent: bool = False) -> None:
+    def check_alive(self, *, urgent: bool = False) -> None:
         """Request an acknowledgment, and dial a replacement if it doesn't arrive in time.
 
         Args:
             urgent: Whether a lease or an election depends on the connection.
         """
         timeouts = self._links.timeouts
-        least = timeouts.urgent_probe if urgent else timeouts.routine_probe
+        least = timeouts.urgent_keepalive if urgent else timeouts.routine_keepalive
         wait = max(min(max(least, 2 * self._round_trip), 4 * least), self._patience())
         if self.is_waiting():
-            at = max(self._probed_at + wait, self._attempted_at + max(8 * least, wait))
+            at = max(self._keepalive_at + wait, self._attempted_at + max(8 * least, wait))
             if at < self._dial_at and not self._is_dialing:
                 self._schedule_dial(at)
         elif self in self._watchdogs.all:
-            self._awaited, self._probed_at = self._replay.sent, self._clock.now()
+            self._awaited, self._keepalive_at = self._replay.sent, self._clock.now()
             self._attempts, self._attempted_at, self.has_written = 0, -inf, False
-            self._schedule_dial(self._probed_at + wait)
-            self.connection.send_probe()
+            self._schedule_dial(self._keepalive_at + wait)
+            self.connection.send_keepalive()
 
     def _patience(self) -> float:
         """Return the shortest wait before a dial, which only matters if the peer is slow."""
-        return min(4 * self._sustained_round_trip, PROBE_WAIT)
+        return min(4 * self._sustained_round_trip, KEEPALIVE_WAIT)
 
     def check(self, now: float, *, was_paused: bool) -> None:
-        """Probe a connection that was used or has been idle, and give up an unreachable host."""
+        """Check a connection that was used or has been idle, and give up an unreachable host."""
         if not self.is_waiting():
             if self.has_written or now >= self._replay.acknowledged_at + self._idle_after:
-                self.probe()
+                self.check_alive()
         elif was_paused:
-            self._probed_at = now
+            self._keepalive_at = now
         elif self._give_up_at() < now + 1.0:
             self._clock.call_at(self._give_up_at(), self._abort_if_unreachable)
 
     def _give_up_at(self) -> float:
-        # The idle probe is sent up to a second late, because checks run on the full second.
-        silent_since = max(self._replay.received_at + IDLE_BEFORE_PROBE, self._probed_at - 1.0)
-        return silent_since + PROBE_WAIT
+        # The idle keepalive is sent up to a second late, because checks run on the full second.
+        silent_since = max(
+            self._replay.received_at + IDLE_BEFORE_KEEPALIVE, self._keepalive_at - 1.0
+        )
+        return silent_since + KEEPALIVE_WAIT
 
     def _abort_if_unreachable(self) -> None:
         is_due = self.is_waiting() and self._clock.now() >= self._give_up_at() - 0.001
@@ -414,7 +416,7 @@ class ConnectionWatchdog:
         if not is_reachable:
             connection.avoid()
         self._attempts, self._attempted_at = self._attempts + 1, self._clock.now()
-        backoff = Backoff(self._links.timeouts.urgent_probe, PROBE_WAIT)
+        backoff = Backoff(self._links.timeouts.urgent_keepalive, KEEPALIVE_WAIT)
         delay = max(backoff.delay(self._attempts), self._patience())
         self._schedule_dial(self._attempted_at + delay)
 
@@ -478,7 +480,7 @@ class ConnectionWatchdog:
             self.connection.abort()
             return "unknown"
         if stalls & self._stalls:
-            return "stalled" if self._clock.now() >= self._switched_at + PROBE_WAIT else "wait"
+            return "stalled" if self._clock.now() >= self._switched_at + KEEPALIVE_WAIT else "wait"
         return "resume" if stalls else "wait"
 
     def _find_stalls(self, request: ResumeRequest) -> set[tuple[str, int]]:
@@ -495,7 +497,7 @@ class ConnectionWatchdog:
     ) -> None:
         stalls, is_committed = self._find_stalls(request), False
         try:
-            deadline = self._clock.now() + 2 * PROBE_WAIT
+            deadline = self._clock.now() + 2 * KEEPALIVE_WAIT
             with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
                 await new.stream.send_all(response)
                 is_committed = await new.stream.receive_some(len(COMMIT)) == COMMIT
@@ -517,7 +519,7 @@ class ConnectionWatchdog:
     def _is_receiving(self) -> bool:
         # A congested link has long round trips, and also long gaps between its segments.
         timeouts = self._links.timeouts
-        gap_max = max(timeouts.urgent_probe, min(self._round_trip, timeouts.routine_probe))
+        gap_max = max(timeouts.urgent_keepalive, min(self._round_trip, timeouts.routine_keepalive))
         return self._clock.now() < self._replay.received_at + gap_max
 
     def _switch(self, new: HandshakeConnection, peer_received: int) -> None:

@@ -267,9 +267,9 @@ class SystemNetwork:
 
     def has_spare_descriptors(self) -> bool:
         try:
-            with socket.socket() as probe:
+            with socket.socket() as sock:
                 # Leave half of the budget to links and to the application.
-                return not _exceeds_descriptor_budget(2 * probe.fileno())
+                return not _exceeds_descriptor_budget(2 * sock.fileno())
         except OSError as error:
             if error.errno is None:
                 raise
@@ -322,9 +322,9 @@ def source_address(destination: str) -> str:
     """Return the local IP address that routes to another one, or "" if there is no route."""
     # Connecting a UDP socket consults the routing table without sending a packet.
     family = socket.AF_INET6 if ":" in destination else socket.AF_INET
-    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((destination.encode(), DISCARD_PORT))
-        return str(probe.getsockname()[0])
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.connect((destination.encode(), DISCARD_PORT))
+        return str(sock.getsockname()[0])
     return ""
 
 

@@ -19,8 +19,8 @@ Without a secret, the payload starts with a proof of the sender's user
 
 A stream starts with an 8-byte preface in the same format as the first 8 bytes above. Flag 2
 requests a control connection, flag 4 requests admission (`_cluster/admission/admission.py`),
-flag 16 starts a path probe (`path_probe.py`), and flag 32 starts an exchange of proofs, after which
-the stream starts over (`handshake.py`). The preface is followed by frames:
+flag 16 starts a reachability test (`reachability.py`), and flag 32 starts an exchange of proofs,
+after which the stream starts over (`handshake.py`). The preface is followed by frames:
 
 | offset | size | field |
 |---|---|---|
@@ -62,7 +62,7 @@ FLAG_ENCRYPTED = 1
 FLAG_CONTACT = 8
 FLAG_CONTROL = 2
 FLAG_ADMISSION = 4
-FLAG_PROBE = 16
+FLAG_REACHABILITY = 16
 FLAG_USER = 32
 FLAG_SKIPPABLE = 2
 

@@ -40,12 +40,12 @@ from microos.metrics._metrics import Metrics
 from microos.metrics._reporter import MetricReporter
 from microos.monitor._checks import CheckRunner
 from microos.monitor._evaluator import HealthEvaluator
+from microos.monitor._health_endpoints import HealthEndpoints
 from microos.monitor._inventory import Inventory
 from microos.monitor._inventory_recorder import InventoryRecorder
 from microos.monitor._monitor import Monitor
 from microos.monitor._own_events import ClientEventSender
 from microos.monitor._platform_events import PlatformEvents
-from microos.monitor._probes import HealthProbes
 from microos.monitor._reports import HealthReports
 from microos.monitor._snapshot import HealthSources
 from microos.router._router import Router
@@ -100,7 +100,7 @@ class Features:
     config_edits: ConfigEdits
     event_parts: EventParts
     health_reports: HealthReports
-    probes: HealthProbes
+    health_endpoints: HealthEndpoints
     host: ServiceHost
     lease_ages: LeaseAges
     log_levels: LevelOverrides
@@ -275,7 +275,7 @@ def build_features(
         config_edits=config_edits,
         event_parts=event_parts,
         health_reports=health_reports,
-        probes=HealthProbes(kernel, health_reports),
+        health_endpoints=HealthEndpoints(kernel, health_reports),
         host=host,
         lease_ages=lease_ages,
         log_levels=log_levels,

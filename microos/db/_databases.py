@@ -315,7 +315,7 @@ class Databases(Handle):
         else:
             self._outboxes[store.name] = Outbox(self._events, table, kernel.runtime.entropy)
             kernel.shutdown.on_leave(store.close)
-            kernel.engines.add(f"outbox {table.fullname}", store.url, store.probe)
+            kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)
             self._leader_tasks.add([(task, task.function)])
         return self._outboxes[store.name]
 

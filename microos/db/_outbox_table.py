@@ -135,7 +135,7 @@ class ApplicationOutbox:
         self._select((), 0)
         self._delete([OutboxRow("", "", b"")])
 
-    def probe(self) -> None:
+    def ping(self) -> None:
         """See `EngineMonitor.add`."""
         self._call(self._connections.require_primary, is_check=True)
         self._call(partial(self._select, (), 0), is_check=True)

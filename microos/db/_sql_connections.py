@@ -324,7 +324,7 @@ class SQLConnections:
     def close(self) -> None:
         """Close the idle connections now, and the others when they are returned.
 
-        That includes connections that an abandoned thread, such as a probe, opens later.
+        That includes connections that an abandoned thread, such as a ping, opens later.
         """
         self._is_closed = True
         self.sqlalchemy_engine.pool.dispose()

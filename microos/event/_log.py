@@ -63,7 +63,7 @@ _decode_request: Decoder[ReadEventsRequest] = Decoder(ReadEventsRequest)
 class _ReadableEvents(EventFilter, frozen=True, kw_only=True):
     """A filter that also excludes the topics that the current actor may not read.
 
-    Filtering the result instead would let a client probe for keys in those topics, by watching the
+    Filtering the result instead would let a client guess keys in those topics, by watching the
     position at which each page ends.
     """
 

@@ -20,7 +20,7 @@ skipped.
 
 An active session doesn't guarantee that a node can still read events: a full or unresponsive disk
 prevents the node from applying the Raft log, but not from renewing leases. The node therefore
-periodically probes both the Raft log and the event store. If a probe fails, the consumers leave
+periodically checks both the Raft log and the event store. If a check fails, the consumers leave
 their groups by sending leave commands directly to the Raft leader, bypassing the local disk.
 """
 
@@ -102,10 +102,10 @@ UNAVAILABLE_EVENTS_TIMEOUT = 60.0
 RETRY_DELAY = 1.0
 """Seconds to wait before retrying a failed step."""
 
-PROBE_INTERVAL = 5.0
+ACCESS_CHECK_INTERVAL = 5.0
 """Seconds between checks that this node can read new events."""
 
-PROBE_TIMEOUT = 5.0
+ACCESS_CHECK_TIMEOUT = 5.0
 """Seconds allowed for reading the newest events before this node releases its partitions."""
 
 
@@ -165,31 +165,31 @@ class ConsumerGroups:
         """Suspend this node's consumers whenever it is unable to read new events."""
         clock, observe = self.kernel.runtime.clock, self.kernel.runtime.observe
         while True:
-            await clock.sleep_until(next_second(clock.now() + PROBE_INTERVAL - 1))
+            await clock.sleep_until(next_second(clock.now() + ACCESS_CHECK_INTERVAL - 1))
             if not any(consumer.core for consumer in self.consumers):
                 continue
-            if reason := await self._probe():
+            if reason := await self._check_access():
                 log_event(observe, "warning", "event.consumers_stalled", reason=reason)
                 for consumer in self.consumers:
                     consumer.stall()
-                while await self._probe():
+                while await self._check_access():
                     pass
                 log_event(observe, "info", "event.consumers_resumed")
             for consumer in self.consumers:
                 consumer.resume()
 
-    async def _probe(self) -> str:
+    async def _check_access(self) -> str:
         """Check that this node can read the newest events.
 
-        Return an empty string on success. Otherwise, keep retrying for `PROBE_TIMEOUT` seconds and
-        then return the reason for the failure.
+        Return an empty string on success. Otherwise, keep retrying for `ACCESS_CHECK_TIMEOUT`
+        seconds and then return the reason for the failure.
         """
         clock = self.kernel.runtime.clock
         reason = ""
-        with clock.timeout_at(clock.now() + PROBE_TIMEOUT):
+        with clock.timeout_at(clock.now() + ACCESS_CHECK_TIMEOUT):
             while True:
                 try:
-                    await self.kernel.log.barrier(timeout=PROBE_TIMEOUT)
+                    await self.kernel.log.barrier(timeout=ACCESS_CHECK_TIMEOUT)
                     await self.store.end()
                     return ""
                 except MicroosError as error:
@@ -199,7 +199,8 @@ class ConsumerGroups:
             self.kernel.readiness.reason()
             or reason
             or (
-                f"this node failed to catch up with the event log within {PROBE_TIMEOUT:g} s; "
+                "this node failed to catch up with the event log "
+                f"within {ACCESS_CHECK_TIMEOUT:g} s; "
                 "check the node's disk and network connectivity"
             )
         )

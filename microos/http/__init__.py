@@ -10,8 +10,8 @@ from microos._base.exports import export_lazily
 if TYPE_CHECKING:
     from microos.http._application import create_app
     from microos.http._authentication import AsgiAuthMiddleware, WsgiAuthMiddleware, requires
+    from microos.http._health import WsgiHealthMiddleware
     from microos.http._httpx import HttpxTransport
-    from microos.http._probes import WsgiProbeMiddleware
     from microos.http._requests import RequestsAdapter
 
 __all__ = [
@@ -19,7 +19,7 @@ __all__ = [
     "HttpxTransport",
     "RequestsAdapter",
     "WsgiAuthMiddleware",
-    "WsgiProbeMiddleware",
+    "WsgiHealthMiddleware",
     "create_app",
     "requires",
 ]

@@ -1,4 +1,4 @@
-"""A node's ASGI application: health probes, Prometheus metrics, OAuth, the API and the console.
+"""A node's ASGI application: health endpoints, Prometheus metrics, OAuth, the API and the console.
 
     from microos.http import create_app
 
@@ -10,7 +10,7 @@
 |---|---|
 | `/` | the web console (`_pages.py`) |
 | `/console/login` | redeems the one-time URL that `microos console` prints |
-| `/health/live` | liveness probe: 200 while the node's event loop responds, otherwise 503 |
+| `/health/live` | liveness: 200 while the node's event loop responds, otherwise 503 |
 | `/health/ready` | for rollouts: 200 while every worker is ready and healthy, otherwise 503 |
 | `/health/serving` | for load balancers: 200 while requests can succeed, otherwise 503 |
 | `/metrics` | the metrics of this process; this works without a node (`_scrapes.py`) |
@@ -70,9 +70,9 @@ from microos.http._endpoint import (
     bindings,
 )
 from microos.http._guard import authenticate, check_scope, handle_of_node, log_in_owner
+from microos.http._health import HEALTH_ENDPOINTS, check_health, health_response
 from microos.http._openapi import document, endpoint_schemas
 from microos.http._pages import Console
-from microos.http._probes import PROBES, probe_response, run_probe
 from microos.http._responses import (
     HEADERS,
     REQUEST_ERRORS,
@@ -99,8 +99,8 @@ TOKEN_SCOPE_KEY = "microos.token"
 FORM_MAX = 64 * KIB
 """The maximum size of an OAuth request's body, which anyone may send."""
 
-PROBES_MAX, PROBES_WAITING = 4, 1024
-"""Limits on running and queued health probes. The queue has room for every connection."""
+HEALTH_REQUESTS_MAX, HEALTH_REQUESTS_WAITING = 4, 1024
+"""Limits on running and queued health requests. The queue has room for every connection."""
 
 SCRAPES_MAX, SCRAPES_WAITING = 4, 32
 """Limits on running and queued scrapes of the cluster, each of which queries every node."""
@@ -121,7 +121,7 @@ all the others.
 
 
 def create_app(node: Any = None) -> Starlette:
-    """Return an ASGI application that serves health probes, metrics, the HTTP API and the console.
+    """Return an ASGI application with the health endpoints, metrics, the HTTP API and the console.
 
     The application also serves the OAuth endpoints. Mount it in a FastAPI or Starlette application,
     or run it with any ASGI server.
@@ -139,14 +139,16 @@ def create_app(node: Any = None) -> Starlette:
     def get_node() -> Any:
         return blocking.current_node() if node is None else node
 
-    # Probes have their own threads, so that a flood of other requests can't delay them.
-    probes = SlowRequestThreads(PROBES_MAX, PROBES_WAITING)
+    # Health endpoints have their own threads, so that a flood of other requests can't delay them.
+    health_threads = SlowRequestThreads(HEALTH_REQUESTS_MAX, HEALTH_REQUESTS_WAITING)
 
-    async def probe(name: str, request: Request) -> Response:
+    async def health(name: str, request: Request) -> Response:
         try:
-            return _response(await probes.run(partial(run_probe, name, get_node, has_details=True)))
+            return _response(
+                await health_threads.run(partial(check_health, name, get_node, has_details=True))
+            )
         except OverloadedError as error:
-            return _response(probe_response(hide_error(error)))
+            return _response(health_response(hide_error(error)))
 
     scrapes = SlowRequestThreads(SCRAPES_MAX, SCRAPES_WAITING)
 
@@ -181,7 +183,7 @@ def create_app(node: Any = None) -> Starlette:
 
     return Starlette(
         routes=[
-            *[Route(f"/health/{name}", partial(probe, name)) for name in PROBES],
+            *[Route(f"/health/{name}", partial(health, name)) for name in HEALTH_ENDPOINTS],
             Route("/metrics", lambda request: _response(scrape_process(request.headers))),
             Route("/metrics/cluster", cluster_metrics),
             Mount(
@@ -206,7 +208,7 @@ def create_app(node: Any = None) -> Starlette:
 
 
 def _hide_from_application_telemetry(app: ASGIApp) -> ASGIApp:
-    """Keep probes and scrapes out of the traces and the error rate of a mounting application."""
+    """Keep health requests and scrapes out of a mounting application's traces and error rate."""
 
     async def hidden(scope: Scope, receive: Receive, send: Send) -> None:
         is_traced = scope.get("method") == "GET" and current_span() is not None
@@ -227,7 +229,7 @@ def _handle_routing_error(request: Request, error: Exception) -> Response:
 
 
 class SlowRequestThreads:
-    """A bounded thread pool for slow requests, so that they can't starve health probes.
+    """A bounded thread pool for slow requests, so that they can't starve the health endpoints.
 
     Args:
         count: The maximum number of concurrent requests.

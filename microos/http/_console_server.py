@@ -2,7 +2,8 @@
 
 The application may be a WSGI project without the `http` extra, so this uses only the standard
 library. It is a thin transport: authentication (`_guard.py`), the operations (`_endpoint.py`) and
-the files (`_pages.py`) are those of the ASGI application. There are no probes, metrics or OAuth.
+the files (`_pages.py`) are those of the ASGI application. There are no health endpoints, metrics or
+OAuth.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 By default, uvicorn accepts any number of connections and waits indefinitely for its clients. Here,
 a connection that exceeds the limit displaces one from the client that has the most, as on the
-cluster port, so nobody can keep health probes out by holding connections open.
+cluster port, so nobody can keep health requests out by holding connections open.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._execution.current_node import nodes, using_node
 from microos.errors import MicroosError
-from microos.http._probes import WsgiProbeMiddleware
+from microos.http._health import WsgiHealthMiddleware
 from microos.integrations._frameworks import (
     open_if_available,
     public_response,
@@ -37,7 +37,7 @@ class Microos:
     The node opens at a worker's first request, or earlier if you use it, and stops when the worker
     exits. Nothing is started on import, so the extension is safe with `gunicorn --preload`.
     Requests are traced, and microos errors that the application doesn't handle become HTTP error
-    responses. The health probes are served under `/microos/health/`.
+    responses. The health endpoints are served under `/microos/health/`.
 
     Args:
         app: The application. With an application factory, leave it out and call `init_app` later.
@@ -96,7 +96,7 @@ class Microos:
                 body: Iterable[bytes] = traced(environment, start_response)
                 return body
 
-        app.wsgi_app = WsgiProbeMiddleware(wsgi_app, self.node)  # type: ignore[method-assign, assignment]
+        app.wsgi_app = WsgiHealthMiddleware(wsgi_app, self.node)  # type: ignore[method-assign, assignment]
 
 
 def create_cache(

@@ -1,7 +1,7 @@
 """The Starlette integration, which FastAPI applications use through `microos.integrations.fastapi`.
 
     lifespan   open the node ─▶ the application's own lifespan ─▶ stop the node
-    request    tracing ─▶ probes, node, errors ─▶ its middleware ─▶ errors ─▶ its handlers ─▶ route
+    request    tracing ─▶ health, node, errors ─▶ its middleware ─▶ errors ─▶ its handlers ─▶ route
 
 Errors are mapped by middleware rather than by an exception handler, so that the application's
 handlers always come first. The inner layer lets middleware such as CORS process the response, and
@@ -29,7 +29,7 @@ from microos._startup.open import open as open_under_trio
 from microos._startup.supervision import supervise
 from microos._telemetry.span_recorder import internal_work
 from microos.errors import MicroosError, SettingsError
-from microos.http._probes import PATHS, run_probe
+from microos.http._health import PATHS, check_health
 from microos.integrations._frameworks import public_response, register_limits_storage
 from microos.service._service import Service
 from microos.settings import Settings
@@ -51,7 +51,7 @@ except ImportError as error:
 __all__ = ["install", "push_to_websocket"]
 __dir__ = dir_of_exports(globals())
 
-_PROBE_THREADS = 4
+_HEALTH_THREADS = 4
 
 register_limits_storage()
 
@@ -62,8 +62,8 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
     The node opens before the application's own lifespan starts and stops after it has ended. In
     between, it is available as `microos.current_node()` and as `app.state.microos`. Requests are
     traced, and microos errors that the application doesn't handle become HTTP error responses.
-    The health probes are served under `/microos/health/`. If the node fails, the worker exits, so
-    that the server or the process manager replaces it. When uvicorn shuts down, the server-sent
+    The health endpoints are served under `/microos/health/`. If the node fails, the worker exits,
+    so that the server or the process manager replaces it. When uvicorn shuts down, the server-sent
     event streams of GET requests are ended, so that their clients reconnect to another worker.
 
     Args:
@@ -107,12 +107,13 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
     def build_middleware_stack() -> ASGIApp:
         # Starlette builds the stack on startup, when all middleware and mounts have been added.
         _map_errors(app.router)
-        # An application that mounts `create_app` there has chosen to serve the detailed probes.
-        has_probes = all(getattr(route, "path", "") != "/microos" for route in app.routes)
+        # An application that mounts `create_app` there has chosen to serve the detailed health
+        # endpoints.
+        serves_health = all(getattr(route, "path", "") != "/microos" for route in app.routes)
         own = app.user_middleware
         if own:
             own.append(Middleware(_ErrorMiddleware))
-        own.insert(0, Middleware(_NodeMiddleware, installation, has_probes))
+        own.insert(0, Middleware(_NodeMiddleware, installation, serves_health))
         if all(each.cls is not AsgiTracingMiddleware for each in own):  # type: ignore[comparison-overlap]
             own.insert(0, Middleware(AsgiTracingMiddleware))
         return build()
@@ -144,16 +145,17 @@ class _Installation:
 
 
 class _NodeMiddleware:
-    """Serves the probes, sets the current node, maps errors and ends event streams.
+    """Serves the health endpoints, sets the current node, maps errors and ends event streams.
 
-    The probes come ahead of middleware that would reject them, such as a host name check. Setting
-    the node makes `current_node()` unambiguous in a process with several nodes, such as a test.
+    The health endpoints come ahead of middleware that would reject them, such as a host name check.
+    Setting the node makes `current_node()` unambiguous in a process with several nodes, such as a
+    test.
     """
 
-    def __init__(self, app: ASGIApp, installation: _Installation, has_probes: bool) -> None:
+    def __init__(self, app: ASGIApp, installation: _Installation, serves_health: bool) -> None:
         self._app = app
         self._installation = installation
-        self._probes = PATHS if has_probes else {}
+        self._health_paths = PATHS if serves_health else {}
         self._streams = EventStreams()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -161,8 +163,8 @@ class _NodeMiddleware:
             with using_node(self._installation.node):
                 return await self._app(scope, receive, send)
         path = scope["path"].removeprefix(scope.get("root_path", ""))
-        if path in self._probes:
-            return await self._serve_probe(path, scope, receive, send)
+        if path in self._health_paths:
+            return await self._serve_health(path, scope, receive, send)
         response = WatchedResponse(send, self._streams if scope["method"] == "GET" else None)
         node = self._installation.node
         token = None if node is None else hosting_node.set(node)  # Cheaper than `using_node`.
@@ -177,17 +179,17 @@ class _NodeMiddleware:
             if response.stream is not None:
                 self._streams.discard(response.stream)
 
-    async def _serve_probe(self, path: str, scope: Scope, receive: Receive, send: Send) -> None:
-        with internal_work():  # A probe is neither listed among the traces nor counted.
+    async def _serve_health(self, path: str, scope: Scope, receive: Receive, send: Send) -> None:
+        with internal_work():  # A health request is neither listed among the traces nor counted.
             found = await to_thread.run_sync(
-                run_probe, self._probes[path], self._get_node, limiter=self._threads
+                check_health, self._health_paths[path], self._get_node, limiter=self._threads
             )
         await Response(found.body, found.status, found.headers)(scope, receive, send)
 
     @cached_property
     def _threads(self) -> CapacityLimiter:
-        """Probes have their own threads, so that slow `def` routes can't delay them."""
-        return CapacityLimiter(_PROBE_THREADS)
+        """Health endpoints have their own threads, so that slow `def` routes can't delay them."""
+        return CapacityLimiter(_HEALTH_THREADS)
 
     def _get_node(self) -> Any:
         if self._installation.node is None:

@@ -47,13 +47,13 @@ class BucketBackend(Protocol):
     """The driver for one kind of engine. Its methods block, and must be thread-safe."""
 
     volatility: str | None
-    """Why the engine may lose acknowledged writes: empty if it won't, and None until probed."""
+    """Why the engine may lose acknowledged writes: empty if it won't, and None until pinged."""
     evicts: bool
     """Whether the engine evicts values when it is short of memory."""
     accepts_eviction: bool
     """Whether the URL permits that even for buckets without `evict=True`."""
 
-    def probe(self) -> None:
+    def ping(self) -> None:
         """Check the engine as `EngineMonitor.add` describes, and update the attributes."""
 
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:

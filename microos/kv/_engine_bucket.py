@@ -122,7 +122,7 @@ class BucketEngines:
                 engine_client = clients[url] = clients.get(url) or EngineClient(
                     kernel, setting, url
                 )
-                kernel.engines.add(setting, url, engine_client.backend.probe)
+                kernel.engines.add(setting, url, engine_client.backend.ping)
             self._routes.append((pattern.replace("[", "[[]").replace("?", "[?]"), engine_client))
 
     def engine_client_of(self, bucket: str) -> EngineClient | GatewayEngineClient | None:

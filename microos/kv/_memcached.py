@@ -107,7 +107,7 @@ class MemcachedBackend(BucketBackend):
         self.volatility = "memcached never writes to disk"
         self.evicts = False
 
-    def probe(self) -> None:
+    def ping(self) -> None:
         try:
             with self._connected() as client:
                 settings = client.stats("settings")

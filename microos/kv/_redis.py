@@ -12,7 +12,7 @@ with the old one. What gives that away depends on what became of the old primary
 
     it is a replica now         it responds with READONLY, even to reads (`REQUIRE_PRIMARY`)
     it is dead or silent        a connection fails or times out
-    it is still a primary       only DNS knows, so each probe resolves the name again
+    it is still a primary       only DNS knows, so each ping resolves the name again
 
 In the first two cases, one connection finds out for all of them. A retired connection finishes its
 current pipeline, because closing it would leave the outcome of its writes unknown.
@@ -320,7 +320,7 @@ class RedisBackend(BucketBackend):
 
     # Topology and configuration.
 
-    def probe(self) -> None:
+    def ping(self) -> None:
         is_first = self.volatility is None
         if is_first:
             _check_tls_files(self._options)
@@ -335,11 +335,11 @@ class RedisBackend(BucketBackend):
                 reports.append(self._inspect(address))
         except redis.RedisError as error:
             self._change_source()
-            raise self._probe_error(error) from None
+            raise self._ping_error(error) from None
         self.evicts = any(evicts for evicts, _ in reports)
         self.volatility = "" if self._is_declared_durable else max(text for _, text in reports)
 
-    def _probe_error(self, error: redis.RedisError) -> MicroosError:
+    def _ping_error(self, error: redis.RedisError) -> MicroosError:
         cause = error.cause if isinstance(error, _NotExecutedError) else error
         if isinstance(cause, _UntrustedServerError):
             return SettingsError([str(error)])
@@ -636,7 +636,7 @@ class _RedisPool:
         self._options = options
         self._open: set[_RedisConnection] = set()
         self._idle: deque[_RedisConnection] = deque()
-        """Used in turn, so that the probes keep firewalls from forgetting any of them."""
+        """Used in turn, so that the pings keep firewalls from forgetting any of them."""
         self._has_connected = False
         self._is_closed = False
         self._next_ping: float | None = None

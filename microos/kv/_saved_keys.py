@@ -109,7 +109,7 @@ class SavedKeys:
 
     async def _finish_restore(self, deadline: float) -> None:
         """Delay an early shutdown, so that keys whose files are gone get saved again."""
-        with self._clock.timeout_at(deadline), self._kernel.quorum_probe.until_cluster_gone():
+        with self._clock.timeout_at(deadline), self._kernel.quorum_check.until_cluster_gone():
             await self._kernel.readiness.wait_ready()
         if self._kernel.readiness.is_ready:
             with self._clock.timeout_at(deadline):

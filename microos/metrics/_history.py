@@ -225,7 +225,7 @@ class History(Handle):
         self._sample()
         if self._has_unarchived_batches() and self._kernel.members.with_log():
             deadline = self._clock.now() + STORE_TIMEOUT
-            with self._kernel.quorum_probe.until_cluster_gone(), self._clock.timeout_at(deadline):
+            with self._kernel.quorum_check.until_cluster_gone(), self._clock.timeout_at(deadline):
                 await self._store(STORE_TIMEOUT / 2)
 
     def _has_unarchived_batches(self) -> bool:

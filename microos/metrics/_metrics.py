@@ -197,7 +197,7 @@ class Metrics(Handle):
         if not (kernel.members.staying() and (self._reporter.has_reported or self._activity())):
             return
         deadline = self._clock.now() + FINAL_TIMEOUT
-        with kernel.quorum_probe.until_cluster_gone(), self._clock.timeout_at(deadline):
+        with kernel.quorum_check.until_cluster_gone(), self._clock.timeout_at(deadline):
             if await self._reporter.checkpoint(is_final=True):
                 return
         log_event(kernel.telemetry.emit, "info", "metrics.final_counts_lost")

@@ -31,7 +31,7 @@ MESSAGE_MAX = 500
 """A check's message is truncated to this many characters."""
 
 JITTER = (0.9, 1.1)
-"""Jitter for the check interval, so that instances don't probe a shared dependency in lockstep."""
+"""Jitter for the check interval, so that instances don't check a shared dependency in lockstep."""
 
 
 class HealthCheck(msgspec.Struct, frozen=True):
@@ -98,7 +98,7 @@ class CheckRunner:
             self._kernel.tasks.on_serving(partial(self._repeat_until_stopping, running))
 
     async def _repeat_until_stopping(self, running: _RunningCheck) -> None:
-        # A check must not outlive the resources that it probes, which are released after the drain.
+        # A check must not outlive the resources that it uses, which are released after the drain.
         with self._kernel.shutdown.leases.stopping.cancels():
             await running.repeat()
 

@@ -273,8 +273,8 @@ def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for node in snapshot.nodes:
-        # Only the probe, which members forward, reaches every client that is behind NAT.
-        is_silent = node.name in snapshot.probed and node.name not in snapshot.reachability
+        # Only the reachability test, which members forward, reaches every client behind NAT.
+        is_silent = node.name in snapshot.asked_to_test and node.name not in snapshot.reachability
         if node.state != "dead" and node.usage is None and (node.is_dialable or is_silent):
             yield Finding(
                 "node_unresponsive",

@@ -1,7 +1,7 @@
 """Checks at startup that peers can connect to the address that this node advertises.
 
-    node ── probe with `dial_back` ──▶ a member or seed
-         ◀─ probe, to the advertised address ──┘
+    node ─── test with `dial_back` ──▶ a member or seed
+         ◀── test, to the advertised address ──┘
 
 The node asks on a connection that it opens itself, so the check works even if the wrong address
 keeps it from joining. A successful dial-back ends the check.
@@ -18,8 +18,8 @@ import trio
 from microos._base.clock import next_second
 from microos._base.types import Address, NodeId, is_loopback, is_untrusted, registered_id
 from microos._cluster.kernel import Kernel
-from microos._net.handshake import Hello, PathProbe
-from microos._net.path_probe import TcpProbe, probe_tcp
+from microos._net.handshake import Hello, PathRequest
+from microos._net.reachability import TcpResult, check_tcp
 from microos._telemetry.log_record import log_event
 from microos.gossip.members import MemberState
 
@@ -133,19 +133,19 @@ class DialBack:
         kernel.runtime.random("dial_back").shuffle(peers)
         return sorted(peers, key=lambda peer: (peer in failing, peer not in seeds))
 
-    async def _ask(self, peers: list[Address]) -> list[TcpProbe]:
-        results: list[TcpProbe] = []
+    async def _ask(self, peers: list[Address]) -> list[TcpResult]:
+        results: list[TcpResult] = []
 
         async def ask(peer: Address) -> None:
-            request = PathProbe(dial_back=True)
-            results.append(await probe_tcp(self._links, peer, None, request, REQUEST_TIMEOUT))
+            request = PathRequest(dial_back=True)
+            results.append(await check_tcp(self._links, peer, None, request, REQUEST_TIMEOUT))
 
         async with trio.open_nursery() as nursery:
             for peer in peers:
                 nursery.start_soon(ask, peer)
         return results
 
-    def _explain(self, failure: TcpProbe) -> str:
+    def _explain(self, failure: TcpResult) -> str:
         address = self._kernel.local.address
         problem = (
             f"other nodes cannot connect to this node at {address}: {_SYMPTOMS[failure.dial_back]}"
@@ -175,11 +175,11 @@ class DialBack:
         deadline = self._clock.now() + DIAL_BACK_TIMEOUT
         self._running[machine_id] += 1
         try:
-            probe = await probe_tcp(
-                self._links, hello.address, node_id, PathProbe(), DIAL_BACK_TIMEOUT
+            result = await check_tcp(
+                self._links, hello.address, node_id, PathRequest(), DIAL_BACK_TIMEOUT
             )
             self._failures.pop(node_id, None)
-            if probe.outcome == "ok":
+            if result.outcome == "ok":
                 return "ok"
             if is_untrusted(node_id):
                 await self._clock.sleep_until(deadline)
@@ -187,7 +187,7 @@ class DialBack:
             self._failures[node_id] = FailedDialBack(hello, source, self._clock.now())
             if len(self._failures) > FAILURES_MAX:
                 del self._failures[next(iter(self._failures))]
-            return probe.outcome
+            return result.outcome
         finally:
             self._running -= Counter([machine_id])
 

@@ -1,10 +1,10 @@
 """The health evaluator, which feeds `doctor`, the console, the HTTP API and the metrics.
 
     request ─▶ snapshot (`_snapshot.py`) ─┬─▶ rules (`_*_rules.py`) ─▶ findings, most urgent first
-               latest network probe ──────┘
+               latest network test ──────┘
 
 Each rule is a pure function of the snapshot. Rules run only on demand, and requests that
-arrive close together share one evaluation. Probing the network costs every node a dozen TLS
+arrive close together share one evaluation. Testing the network costs every node a dozen TLS
 handshakes, so a poll uses the previous results and refreshes them in the background.
 """
 
@@ -83,12 +83,12 @@ TRANSIENT_CHECKS = (
 TRANSIENT_TIME = 15.0
 """Seconds for which a deployment may cause `TRANSIENT_CHECKS` before polls report them."""
 
-PROBED_CHECKS = ("network_path", "network_untested", "no_instance")
-PROBE_INTERVAL, PROBE_INTERVAL_MIN = 120.0, 10.0
-"""Seconds between the probes that polls trigger: normally, and if the network is suspect."""
+NETWORK_CHECKS = ("network_path", "network_untested", "no_instance")
+NETWORK_TEST_INTERVAL, NETWORK_TEST_INTERVAL_MIN = 120.0, 10.0
+"""Seconds between the tests that polls trigger: normally, and if the network is suspect."""
 
-PROBE_WAIT_FACTOR = 3
-"""How much longer to wait for a node's probe results than for its report."""
+NETWORK_TEST_WAIT_FACTOR = 3
+"""How much longer to wait for a node's test results than for its report."""
 
 
 def diagnose(snapshot: ClusterSnapshot) -> list[Finding]:
@@ -110,32 +110,34 @@ class HealthEvaluator:
         """Earlier snapshots, at least `TREND_SPACING` apart."""
         self._snapshot: ClusterSnapshot | None = None
         self._started = self._ended = -inf
-        self._probe = _ProbeResults()
-        self._is_probing = False
+        self._network_results = _NetworkResults()
+        self._is_testing_network = False
         self._findings: list[Finding] = []
         self._seen: dict[tuple[str, str], float] = {}
 
-    async def findings(self, timeout: float, *, probe: bool) -> list[Finding]:
+    async def findings(self, timeout: float, *, test_network: bool) -> list[Finding]:
         """Return the current findings. See `Monitor.findings`."""
         asked = self._clock.now()
         # Results are shared, so they must not depend on the scopes of the first caller.
         with on_behalf_of(Actor(None, kind="exempt")):
             # While a hung node holds up an evaluation, other polls get the previous result.
-            if probe or not (self._lock.locked() and asked - self._ended < STALE_AGE):
+            if test_network or not (self._lock.locked() and asked - self._ended < STALE_AGE):
                 async with self._lock:
-                    if self._started <= asked if probe else asked - self._ended > MAX_AGE:
+                    if self._started <= asked if test_network else asked - self._ended > MAX_AGE:
                         await self._evaluate(timeout)
             assert self._snapshot is not None
-            if probe:
-                await self._probe_network(self._snapshot, timeout)
+            if test_network:
+                await self._test_network(self._snapshot, timeout)
                 return list(self._findings)
-            if not self._is_probing and self._is_probe_due(self._snapshot):
-                self._is_probing = self._kernel.tasks.spawn(self._probe_in_background)
+            if not self._is_testing_network and self._is_network_test_due(self._snapshot):
+                self._is_testing_network = self._kernel.tasks.spawn(
+                    self._test_network_in_background
+                )
         return without_transients(self._findings, self._snapshot)
 
     async def metrics(self) -> list[MetricFamily]:
         """Return the findings as the metric `microos_health_findings`."""
-        findings = await self.findings(REPORT_WAIT, probe=False)
+        findings = await self.findings(REPORT_WAIT, test_network=False)
         counts = Counter((each.check, each.subject, each.level) for each in findings)
         return [
             MetricFamily(
@@ -172,10 +174,10 @@ class HealthEvaluator:
 
     def _diagnose(self) -> None:
         assert self._snapshot is not None
-        snapshot, probe = self._snapshot, self._probe
-        if self._clock.now() - probe.started < 2 * PROBE_INTERVAL:
-            reports = current_reports(probe.reports, self._kernel.members.all())
-            snapshot = replace(snapshot, reachability=reports, probed=probe.asked)
+        snapshot, network = self._snapshot, self._network_results
+        if self._clock.now() - network.started < 2 * NETWORK_TEST_INTERVAL:
+            reports = current_reports(network.reports, self._kernel.members.all())
+            snapshot = replace(snapshot, reachability=reports, asked_to_test=network.asked)
         known = {
             (each.check, each.subject): each.since
             for each in self._findings
@@ -196,28 +198,28 @@ class HealthEvaluator:
             if each.check in ROOT_CHECKS:
                 self._seen[each.check, each.subject] = snapshot.time
 
-    def _is_probe_due(self, snapshot: ClusterSnapshot) -> bool:
-        """Probe sooner when a path may have just broken, or to notice that one was repaired."""
-        is_suspicious = _network_symptoms(snapshot) != self._probe.symptoms or any(
-            finding.check in PROBED_CHECKS for finding in self._findings
+    def _is_network_test_due(self, snapshot: ClusterSnapshot) -> bool:
+        """Test sooner when a path may have just broken, or to notice that one was repaired."""
+        is_suspicious = _network_symptoms(snapshot) != self._network_results.symptoms or any(
+            finding.check in NETWORK_CHECKS for finding in self._findings
         )
-        age = self._clock.now() - self._probe.started
-        return age > (PROBE_INTERVAL_MIN if is_suspicious else PROBE_INTERVAL)
+        age = self._clock.now() - self._network_results.started
+        return age > (NETWORK_TEST_INTERVAL_MIN if is_suspicious else NETWORK_TEST_INTERVAL)
 
-    async def _probe_in_background(self) -> None:
+    async def _test_network_in_background(self) -> None:
         assert self._snapshot is not None
         try:
-            await self._probe_network(self._snapshot, REPORT_WAIT)
+            await self._test_network(self._snapshot, REPORT_WAIT)
         finally:
-            self._is_probing = False
+            self._is_testing_network = False
 
-    async def _probe_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
+    async def _test_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
         started, before = self._clock.now(), self._processes()
         unreached = [node.name for node in snapshot.nodes if node.usage is None]
         reports: dict[str, ReachabilityReport] = {}
         with suppress(MicroosError):  # The nodes are reported as untested.
-            wait = PROBE_WAIT_FACTOR * timeout
-            reports = await self._node.reports.probe_network(unreached, wait)
+            wait = NETWORK_TEST_WAIT_FACTOR * timeout
+            reports = await self._node.reports.run_network_tests(unreached, wait)
         # A node that was stopped or restarted in the meantime wasn't expected to respond.
         after = self._processes()
         changed = {name for name, _ in before ^ after}
@@ -225,8 +227,10 @@ class HealthEvaluator:
         asked = frozenset(node.name for node in snapshot.nodes if node.state != "dead") & {
             name for name, _ in before & after
         }
-        if started >= self._probe.started:
-            self._probe = _ProbeResults(started, reports, asked, _network_symptoms(snapshot))
+        if started >= self._network_results.started:
+            self._network_results = _NetworkResults(
+                started, reports, asked, _network_symptoms(snapshot)
+            )
             self._diagnose()
 
     def _processes(self) -> set[tuple[str, int]]:
@@ -238,12 +242,12 @@ class HealthEvaluator:
         }
 
 
-class _ProbeResults(Struct, frozen=True):
+class _NetworkResults(Struct, frozen=True):
     started: float = -inf
     reports: dict[str, ReachabilityReport] = {}
     asked: frozenset[str] = frozenset()
     symptoms: frozenset[str] = frozenset()
-    """The result of `_network_symptoms` when the probe started."""
+    """The result of `_network_symptoms` when the test started."""
 
 
 def _network_symptoms(snapshot: ClusterSnapshot) -> frozenset[str]:

@@ -35,7 +35,7 @@ class Finding(msgspec.Struct, frozen=True):
     """A problem that needs an operator's attention, as returned by `node.monitor.findings`.
 
     Example:
-        >>> for finding in await node.monitor.findings(probe=True):
+        >>> for finding in await node.monitor.findings(test_network=True):
         ...     if finding.check == "few_voters":
         ...         print(finding.level, finding.kind)
         info cluster

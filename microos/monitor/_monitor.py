@@ -192,7 +192,7 @@ class Monitor(Handle):
         require_seconds("timeout", timeout)
         await self._inventory.forget_node(node, timeout)
 
-    async def findings(self, *, probe: bool = False, timeout: float = 1.0) -> list[Finding]:
+    async def findings(self, *, test_network: bool = False, timeout: float = 1.0) -> list[Finding]:
         """Return the cluster's current problems, most urgent first.
 
         These are the findings that `microos doctor`, the web console and the metric
@@ -201,9 +201,9 @@ class Monitor(Handle):
         determine as a finding.
 
         Args:
-            probe: If true, evaluate the rules afresh and test the network paths first, as `doctor`
-                does, which can take up to three times `timeout` longer. By default, the results of
-                a recent test are used.
+            test_network: If true, evaluate the rules afresh and test the network paths first, as
+                `doctor` does, which can take up to three times `timeout` longer. By default, the
+                results of a recent test are used.
             timeout: Seconds after which a node is reported as unresponsive. Defaults to 1.
 
         Raises:
@@ -212,17 +212,17 @@ class Monitor(Handle):
         """
         self._reports.reachability_query.authorize()
         if not self._kernel.local.is_untrusted:
-            return await self._evaluator.findings(timeout, probe=probe)
+            return await self._evaluator.findings(timeout, test_network=test_network)
         # An untrusted client holds only part of the cluster's state.
         response = await ask_member(
-            self._kernel, FINDINGS, encode(probe), 4 * timeout + GATEWAY_MARGIN
+            self._kernel, FINDINGS, encode(test_network), 4 * timeout + GATEWAY_MARGIN
         )
         decode: Decoder[list[Finding]] = Decoder(list[Finding])
         return decode(response)
 
     async def _serve_findings(self, call: IncomingCall) -> bytes:
         # The result is shared with other callers, so the client doesn't get to choose the timeout.
-        return encode(await self.findings(probe=_decode_flag(call.body)))
+        return encode(await self.findings(test_network=_decode_flag(call.body)))
 
     async def checks(self, *, service: str = "", timeout: float = 1.0) -> ClusterChecks:
         """Return the latest health check results from all nodes.

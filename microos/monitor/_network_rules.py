@@ -1,4 +1,4 @@
-"""The health rules for the network, which explain the nodes' probe results (`_reachability.py`).
+"""The health rules for the network, which explain the nodes' test results (`_reachability.py`).
 
 reports ─▶ the likely cause of each failed path ─▶ one finding per cause, which lists the pairs
 """
@@ -48,7 +48,7 @@ CAUSES = {
         f"restart the node if it is stuck; otherwise, {_CORRECT_MTU}",
     ),
     "slow": (
-        "high latency or an overloaded host: connections work, but the probe ran out of time",
+        "high latency or an overloaded host: connections work, but the test ran out of time",
         "check the round-trip time and the load of both hosts, and run `microos doctor` again",
     ),
     "udp_mtu": (
@@ -90,14 +90,14 @@ def check_network(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     yield from _diagnose_rejections(snapshot)
     yield from diagnose_missing_services(reports)
     # The nodes that didn't respond at all are reported as unresponsive.
-    silent = snapshot.probed - reports.keys()
+    silent = snapshot.asked_to_test - reports.keys()
     if untested := [node.name for node in snapshot.nodes if node.usage and node.name in silent]:
         yield Finding(
             "network_untested",
             "warning",
             "cluster",
             "",
-            f"the network paths from {format_names(untested)} were not tested, because no probe "
+            f"the network paths from {format_names(untested)} were not tested, because no test "
             "results arrived in time",
             "run `microos doctor` again, with a `--timeout` of at least 5 s",
         )
@@ -106,7 +106,7 @@ def check_network(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _without_exited(snapshot: ClusterSnapshot) -> dict[str, ReachabilityReport]:
     """Omit the paths to processes that have crashed, which must not be blamed on a firewall.
 
-    Their ports are closed too, but a process behind a firewall still sends its own probe results.
+    Their ports are closed too, but a process behind a firewall still sends its own test results.
     """
     reports = snapshot.reachability
     closed = {
@@ -120,41 +120,41 @@ def _without_exited(snapshot: ClusterSnapshot) -> dict[str, ReachabilityReport]:
 
 
 def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Finding]:
-    """Yield one finding for each cause of failed probes.
+    """Yield one finding for each cause of failed tests.
 
     Args:
-        reports: The reports, keyed by the name of the node that ran the probes.
+        reports: The reports, keyed by the name of the node that ran the tests.
     """
     sources: dict[str, dict[str, str]] = defaultdict(dict)  # Node, observer, observed host.
     by_target: dict[tuple[str, Address], dict[str, PathResult]] = defaultdict(dict)
     blocked: set[tuple[str, str]] = set()
-    for prober, report in sorted(reports.items()):
+    for tester, report in sorted(reports.items()):
         for path in report.paths:
             if path.tcp.outcome != "ok":
-                blocked.add((prober, path.name))
-            by_target[path.name, path.address][prober] = path
+                blocked.add((tester, path.name))
+            by_target[path.name, path.address][tester] = path
             if path.tcp.source not in ("", path.address.host):  # The same host sees no NAT.
-                sources[prober][path.name] = path.tcp.source
+                sources[tester][path.name] = path.tcp.source
             if path.seen_from:
-                sources[path.name][prober] = path.seen_from
+                sources[path.name][tester] = path.seen_from
 
     pairs: dict[str, list[tuple[bool, str, str]]] = defaultdict(list)
     for (target, address), paths in sorted(by_target.items()):
         seen_as = _translated_sources(address, paths, sources[target])
         causes = {
-            prober: _cause(path, bool(seen_as))
-            for prober, path in paths.items()
+            tester: _cause(path, bool(seen_as))
+            for tester, path in paths.items()
             # Whatever blocks TCP in the opposite direction also explains a missing UDP echo.
-            if path.tcp.outcome != "ok" or (target, prober) not in blocked
+            if path.tcp.outcome != "ok" or (target, tester) not in blocked
         }
         for cause in sorted(set(causes.values()) - {""}):
-            probers = [prober for prober in causes if causes[prober] == cause]
-            is_broken = len(probers) == len(paths) or any(paths[p].is_called for p in probers)
-            probers.sort(key=lambda prober: not paths[prober].is_called)
+            testers = [tester for tester in causes if causes[tester] == cause]
+            is_broken = len(testers) == len(paths) or any(paths[p].is_called for p in testers)
+            testers.sort(key=lambda tester: not paths[tester].is_called)
             protocol = "UDP" if cause.startswith("udp") else "TCP"
             seen = f", seen as {format_names(seen_as)}" if cause == "nat" else ""
             pair = (
-                f"{format_names(probers)} cannot reach {target} at {address} "
+                f"{format_names(testers)} cannot reach {target} at {address} "
                 f"({protocol} port {address.port}{seen})"
             )
             pairs[cause].append((is_broken and protocol == "TCP" and cause != "slow", target, pair))
@@ -176,7 +176,7 @@ def _translated_sources(
 
     A source doesn't count if a node that saw it could reach the address, as with a load balancer.
     """
-    harmless = {sources.get(prober) for prober, path in paths.items() if path.tcp.outcome == "ok"}
+    harmless = {sources.get(tester) for tester, path in paths.items() if path.tcp.outcome == "ok"}
     hosts = {host for host in sources.values() if host not in harmless}
     return [host for host in sorted(hosts) if is_translated(address.host, host)]
 

@@ -1,10 +1,10 @@
 """Measures which nodes this one can reach, for the health evaluator (`_network_rules.py`).
 
-    evaluator ─▶ every node ─┬─▶ TCP probes (`_net/path_probe.py`) ─▶ ReachabilityReport
+    evaluator ─▶ every node ─┬─▶ TCP tests (`_net/reachability.py`) ─▶ ReachabilityReport
                              └─▶ small and large UDP echoes ────────┘
 
-A node chooses its own targets, so a request can't direct probes at an address. Concurrent requests
-share one round of probes, and rounds are spaced apart.
+A node chooses its own targets, so a request can't direct tests at an address. Concurrent requests
+share one round of tests, and rounds are spaced apart.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,16 +20,16 @@ from microos._base.types import Address, NodeId, is_untrusted
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.driver import ECHO_PREFIX
 from microos._cluster.membership.health import health_of
-from microos._net.handshake import HandshakeConnection, Hello, PathProbe
-from microos._net.path_probe import LARGE_FRAME, TcpProbe, probe_tcp, serve_probe
+from microos._net.handshake import HandshakeConnection, Hello, PathRequest
+from microos._net.reachability import LARGE_FRAME, TcpResult, check_tcp, serve_test
 from microos.discovery._record import services_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._dial_back import DialBack
 from microos.router._routing import Routing
 
-PROBE_TIMEOUT = 2.0
-"""Seconds allowed for all probes of one target."""
+NETWORK_TEST_TIMEOUT = 2.0
+"""Seconds allowed for all tests of one target."""
 
 ROUND_SPACING = 0.5
 """The minimum number of seconds between the starts of two rounds."""
@@ -41,7 +41,7 @@ ECHO_INTERVAL = 0.2
 """Seconds between echo requests. Repeating them keeps packet loss from looking like a firewall."""
 
 TARGETS_PER_KIND = 8
-"""The number of members, and of clients, that a node probes without a specific reason."""
+"""The number of members, and of clients, that a node tests without a specific reason."""
 
 TARGETS_MAX = 32
 
@@ -57,17 +57,17 @@ UdpOutcome = Literal["ok", "dropped", "mtu", "untested"]
 
 
 class PathResult(msgspec.Struct, frozen=True, array_like=True):
-    """The result of probing one node."""
+    """The result of testing one node."""
 
     name: str
     address: Address
-    tcp: TcpProbe
+    tcp: TcpResult
     udp: UdpOutcome = "untested"
     """`mtu` means that only small datagrams passed."""
     is_called: bool = False
-    """Whether the target runs an instance of a service that the prober calls."""
+    """Whether the target runs an instance of a service that the tester calls."""
     seen_from: str = ""
-    """The host that the target connects from, if it has asked the prober for a dial-back."""
+    """The host that the target connects from, if it has asked the tester for a dial-back."""
 
 
 class ReachabilityReport(msgspec.Struct, frozen=True, array_like=True):
@@ -101,7 +101,7 @@ def read_reports(
 def current_reports(
     reports: Mapping[str, ReachabilityReport], members: Sequence[GossipMember]
 ) -> dict[str, ReachabilityReport]:
-    """Omit the paths to nodes that have begun to shut down, and can exit before a prober knows."""
+    """Omit the paths to nodes that have begun to shut down, and can exit before a tester knows."""
     by_age = sorted(members, key=lambda m: (m.state <= MemberState.SUSPECT, m.since))
     departing = {
         name
@@ -129,8 +129,8 @@ def _lost_host(service: str, members: Iterable[GossipMember]) -> list[GossipMemb
     return [member for member in hosts[-1:] if member.state is MemberState.DEAD]
 
 
-class ReachabilityProber:
-    """Sends and serves a node's probes."""
+class ReachabilityTester:
+    """Sends and serves a node's reachability tests."""
 
     def __init__(self, kernel: Kernel, routing: Routing) -> None:
         self._kernel = kernel
@@ -140,13 +140,13 @@ class ReachabilityProber:
         self._random = kernel.runtime.random("reachability")
         self._echoes: dict[bytes, trio.Event] = {}
         self._round: trio.Event | None = None
-        """Set when the running round of probes ends."""
+        """Set when the running round of tests ends."""
         self._next_round = 0.0
         self._report = ReachabilityReport()
         self.dial_back = DialBack(kernel)
 
-    async def serve_probe(self, connection: HandshakeConnection) -> None:
-        await serve_probe(self._links, connection, self.dial_back.serve)
+    async def serve_test(self, connection: HandshakeConnection) -> None:
+        await serve_test(self._links, connection, self.dial_back.serve)
 
     def receive_echo(self, payload: bytes, source: Address) -> None:
         """Handle an authenticated echo request or response. Both have the same size."""
@@ -157,7 +157,7 @@ class ReachabilityProber:
             echoed.set()
 
     async def report(self, unheard: tuple[str, ...]) -> ReachabilityReport:
-        """Run a round of probes, or wait for the one that is running.
+        """Run a round of tests, or wait for the one that is running.
 
         Args:
             unheard: The names of the members that gossip has trouble with.
@@ -176,19 +176,19 @@ class ReachabilityProber:
         results: list[PathResult] = []
         missing = self._routing.missing_services(start - MISSING_WINDOW)[:TARGETS_PER_KIND]
 
-        async def probe(node_id: NodeId, path: PathResult) -> None:
-            results.append(await self._probe(node_id, path))
+        async def test_path(node_id: NodeId, path: PathResult) -> None:
+            results.append(await self._test_path(node_id, path))
 
         async with trio.open_nursery() as nursery:
             for node_id, path in [*self._targets(unheard, missing).items()][:TARGETS_MAX]:
-                nursery.start_soon(probe, node_id, path)
+                nursery.start_soon(test_path, node_id, path)
         self._report = ReachabilityReport(tuple(results), tuple(missing))
         assert self._round is not None
         self._round.set()
         self._round = None
 
     def _targets(self, unheard: tuple[str, ...], missing: list[str]) -> dict[NodeId, PathResult]:
-        """Return a blank result for each node that is worth probing, the most suspicious first."""
+        """Return a blank result for each node that is worth testing, the most suspicious first."""
         kernel = self._kernel
         known = {member.node_id: member for member in kernel.members.all()}
         live = {
@@ -233,15 +233,15 @@ class ReachabilityProber:
             node.node_id: PathResult(
                 node.name,
                 node.address,
-                TcpProbe("ok"),
+                TcpResult("ok"),
                 is_called=node.node_id in called,
                 seen_from=failures[node.node_id].source if node.node_id in failures else "",
             )
             for node in targets
         }
 
-    async def _probe(self, node_id: NodeId, path: PathResult) -> PathResult:
-        kernel, request = self._kernel, PathProbe(padding=bytes(LARGE_FRAME))
+    async def _test_path(self, node_id: NodeId, path: PathResult) -> PathResult:
+        kernel, request = self._kernel, PathRequest(padding=bytes(LARGE_FRAME))
         is_leaf = kernel.members.address_book.is_leaf(kernel.node_id)
         uses_udp = not (is_leaf or kernel.local.is_untrusted or is_untrusted(node_id))
         echoed: list[int] = []
@@ -255,7 +255,7 @@ class ReachabilityProber:
             if uses_udp:
                 nursery.start_soon(echo, 0)
                 nursery.start_soon(echo, large)
-            tcp = await probe_tcp(self._links, path.address, node_id, request, PROBE_TIMEOUT)
+            tcp = await check_tcp(self._links, path.address, node_id, request, NETWORK_TEST_TIMEOUT)
             if tcp.outcome not in ("ok", "mtu", "stalled"):
                 nursery.cancel_scope.cancel()  # The finding about TCP will cover UDP as well.
                 uses_udp = False
@@ -267,7 +267,7 @@ class ReachabilityProber:
         nonce = self._random.getrandbits(8 * _NONCE_SIZE).to_bytes(_NONCE_SIZE)
         echoed = self._echoes[nonce] = trio.Event()
         try:
-            with self._clock.timeout_at(self._clock.now() + PROBE_TIMEOUT):
+            with self._clock.timeout_at(self._clock.now() + NETWORK_TEST_TIMEOUT):
                 while not echoed.is_set():
                     payload = (_REQUEST + nonce).ljust(size, b"\0")
                     self._kernel.members.gossip.send_datagram(payload, address)

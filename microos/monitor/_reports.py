@@ -26,7 +26,7 @@ from microos.gossip.members import MemberState
 from microos.kv._kv import Kv
 from microos.monitor._checks import CheckResult, CheckRunner
 from microos.monitor._inventory import Inventory
-from microos.monitor._reachability import ReachabilityProber, ReachabilityReport, read_reports
+from microos.monitor._reachability import ReachabilityReport, ReachabilityTester, read_reports
 from microos.monitor._symptoms import collect_symptoms, read_symptoms
 from microos.monitor._usage import ResourceUsage, UsageAndSymptoms, usage_from_metrics
 from microos.router._routing import Routing
@@ -41,7 +41,7 @@ DENIALS = "microos.denials"
 """The internal endpoint that returns the requests that a node has denied, with their counts."""
 
 REACHABILITY = "microos.reachability"
-"""The internal endpoint that probes the network, and returns `ReachabilityReport`s by node name.
+"""The internal endpoint that tests the network, and returns `ReachabilityReport`s by node name.
 
 The request lists the nodes that the caller can't reach, such as clients behind NAT. A member that
 has a link to one of them adds that node's report to its own.
@@ -113,7 +113,7 @@ class ServiceHealth(msgspec.Struct, frozen=True):
 
 
 class Readiness(msgspec.Struct, frozen=True):
-    """The result of a readiness probe."""
+    """What the readiness endpoint reports."""
 
     reason: str
     """Why the node shouldn't receive traffic, or an empty string if it is ready."""
@@ -142,7 +142,7 @@ class HealthReports:
         self._checks = checks
         self._routing = routing
         self._kv = kv
-        self._prober = ReachabilityProber(kernel, routing)
+        self._reachability = ReachabilityTester(kernel, routing)
         self._checks_query = ClusterQuery[list[CheckResult]](
             kernel,
             CHECKS,
@@ -179,8 +179,8 @@ class HealthReports:
         self.symptoms_query = ClusterQuery[UsageAndSymptoms](
             kernel, SYMPTOMS, self._handle_symptoms, UsageAndSymptoms, "doctor", "microos:node:read"
         )
-        kernel.transport.links.serve_probes(self._prober.serve_probe)
-        kernel.members.gossip.on_echo(self._prober.receive_echo)
+        kernel.transport.links.serve_reachability_tests(self._reachability.serve_test)
+        kernel.members.gossip.on_echo(self._reachability.receive_echo)
         self._has_peer = False
         self._is_dial_back_started = False
         kernel.telemetry.subscribe(LinkUp, self._start_dial_back)
@@ -250,7 +250,7 @@ class HealthReports:
         return ClusterChecks(failing, found.missing)
 
     async def failing_engines(self, timeout: float) -> list[tuple[str, str, str]]:
-        """Return the setting, the node's name and the problem for each failing engine probe."""
+        """Return the setting, the node's name and the problem for each failing engine ping."""
         reports, _ = await self.symptoms_query.ask(b"", timeout)
         return sorted(
             (setting, name, problem)
@@ -260,10 +260,10 @@ class HealthReports:
             if problem
         )
 
-    async def probe_network(
+    async def run_network_tests(
         self, unreached: Sequence[str], timeout: float
     ) -> dict[str, ReachabilityReport]:
-        """Have every node probe its peers, and return the reports by node name.
+        """Have every node test the paths to its peers, and return the reports by node name.
 
         Args:
             unreached: The names of the nodes that other members should ask on our behalf.
@@ -281,7 +281,7 @@ class HealthReports:
 
         async def check() -> None:
             await clock.sleep_until(clock.now() + DIAL_BACK_DELAY)
-            await self._prober.dial_back.check()
+            await self._reachability.dial_back.check()
 
         if any(m.node_id == kernel.node_id and not m.is_leaf for m in kernel.members.all()):
             self._is_dial_back_started = True
@@ -305,7 +305,7 @@ class HealthReports:
         async with trio.open_nursery() as nursery:
             if linked and not kernel.settings.client:
                 nursery.start_soon(forward)
-            own = await self._prober.report(self._unheard())
+            own = await self._reachability.report(self._unheard())
         return encode({**reports, self._kernel.name: encode(own)})
 
     async def _handle_checks(self, call: IncomingCall) -> bytes:

@@ -33,7 +33,7 @@ _NO_PROCESS = (*_NO_RESPONSE, "refused", "reset", "other_node")
 
 
 def without_explained_symptoms(snapshot: ClusterSnapshot) -> ClusterSnapshot:
-    """Omit the calls that failed while a service was down, and the probes of stopped processes."""
+    """Omit the calls that failed while a service was down, and the tests of stopped processes."""
     down = {name: at for (check, name), at in snapshot.seen.items() if check == "service_down"}
     down |= {
         o.name: snapshot.time for o in snapshot.outages if o.kind == "service" and o.is_overdue
@@ -54,7 +54,7 @@ def without_explained_symptoms(snapshot: ClusterSnapshot) -> ClusterSnapshot:
 
 
 def _stopped(snapshot: ClusterSnapshot) -> set[str]:
-    """Return the probed nodes that show no sign of life, and so are no evidence of a firewall."""
+    """Return the tested nodes that show no sign of life, and so are no evidence of a firewall."""
     paths = [path for report in snapshot.reachability.values() for path in report.paths]
     running = {node.name for node in snapshot.nodes if node.state != "dead"}
     running &= snapshot.reachability.keys()

@@ -246,7 +246,7 @@ def _check_circuits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 f"circuit open for {format_names(endpoints)} on {format_names(instances)}: calls "
                 f"from {format_names(callers)} timed out or were shed",
                 f"check whether {format_names(instances)} is overloaded or stuck; the circuit "
-                "closes once probe calls succeed",
+                "closes once trial calls succeed",
                 snapshot.time - max(ages),
                 (subject_link("service", service), subject_link("node", instances[0])),
             )

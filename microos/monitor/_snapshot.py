@@ -137,9 +137,9 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
     reachability: dict[str, ReachabilityReport] = {}
-    """The probe results of each node that reported them in time, keyed by node name."""
-    probed: frozenset[str] = frozenset()
-    """The names of the nodes that were asked for probe results."""
+    """The reachability test results of each node that reported them in time, keyed by node name."""
+    asked_to_test: frozenset[str] = frozenset()
+    """The names of the nodes that were asked for test results."""
     time: float = 0.0
     """When the snapshot was taken, as Unix time."""
     outages: tuple[Outage, ...] = ()
@@ -180,7 +180,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
 async def take_snapshot(
     node: HealthSources, timeout: float, earlier: ClusterSnapshot | None
 ) -> ClusterSnapshot:
-    """Collect the state of all nodes, without probing the network.
+    """Collect the state of all nodes, without testing the network.
 
     Args:
         timeout: Seconds after which a node is considered unresponsive.

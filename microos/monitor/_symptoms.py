@@ -58,7 +58,7 @@ class Symptoms(msgspec.Struct, frozen=True):
     logged: Annotated[tuple[LogLine, ...], _Bounded] = ()
     """The most recent log line for each of `REPORTED_EVENTS`."""
     is_missing_services: bool = False
-    """Whether calls have recently found no instance, which is a reason to probe the network."""
+    """Whether calls have recently found no instance, which is a reason to test the network."""
     store_memory: Annotated[float, msgspec.Meta(ge=0.0, le=1e9)] = 0.0
     """The fraction of its memory limit that the KV store uses."""
     sync_latency: float = 0.0

@@ -69,8 +69,8 @@ class LogTruncated(msgspec.Struct, frozen=True):
     index: Index
 
 
-class FollowerProbeStarted(msgspec.Struct, frozen=True):
-    """The leader is probing for the point where a follower's log matches its own."""
+class BacktrackingStarted(msgspec.Struct, frozen=True):
+    """The leader is backtracking to the point where a follower's log matches its own."""
 
     node_id: NodeId
     next: Index
@@ -150,7 +150,7 @@ RaftDiagnostic: TypeAlias = (
     | VoteGranted
     | CommitAdvanced
     | LogTruncated
-    | FollowerProbeStarted
+    | BacktrackingStarted
     | SnapshotStarted
     | FollowerTooSlow
     | SnapshotRestored

@@ -172,7 +172,7 @@ class RaftLog:
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
         """Return the index and term of the last entry up to `index` with a term of at most `term`.
 
-        This lets the leader find where two logs diverge with one probe per term (end of
+        This lets the leader find where two logs diverge with one append per term (end of
         dissertation §3.5; etcd's `findConflictByTerm`). A returned term of 0 means that the entry
         has been compacted and its term is unknown.
 

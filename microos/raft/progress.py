@@ -3,15 +3,15 @@
           rejected, unreachable
         ┌──────────────────────────┐
         ▼                          │
-      probe ──── acknowledged ─▶ replicate       next: index of the next entry to send
+    backtrack ─ acknowledged ─▶ replicate        next: index of the next entry to send
         │ ▲                        │             match: last entry known to be in the follower's log
         │ └─ transfer over ─┐      │
         └──── entries ──▶ snapshot ◀┘
             compacted away
 
-In the probe state, the leader doesn't know where the logs match, so it sends one append at a time.
-In the replicate state, it pipelines appends until the in-flight window is full. In the snapshot
-state, it sends no appends until the snapshot transfer has finished.
+In the backtrack state, the leader doesn't know where the logs match, so it sends one append at a
+time. In the replicate state, it pipelines appends until the in-flight window is full. In the
+snapshot state, it sends no appends until the snapshot transfer has finished.
 
     Invariant: 0 <= match < next
 
@@ -32,7 +32,7 @@ from microos._base.window import TransferWindow
 class ProgressState(Enum):
     """How the leader sends entries to a follower."""
 
-    PROBE = "probe"
+    BACKTRACK = "backtrack"
     REPLICATE = "replicate"
     SNAPSHOT = "snapshot"
 
@@ -92,7 +92,7 @@ class FollowerProgress:
     def __init__(self, next: Index, *, window: Inflights, active: bool = False) -> None:
         self.match = Index(0)
         self.next = next
-        self.state = ProgressState.PROBE
+        self.state = ProgressState.BACKTRACK
         self.paused = False
         """Whether sending is paused until the follower's next response."""
         self.active = active
@@ -102,8 +102,8 @@ class FollowerProgress:
         """Index of the snapshot being transferred, or 0 if there is none."""
         self.sent_commit = Index(0)
         """The highest commit index sent to the follower in an append."""
-        self.probed_ms = 0
-        """The timestamp of the last heartbeat that preceded the outstanding probe."""
+        self.backtracked_ms = 0
+        """The timestamp of the last heartbeat that preceded the outstanding backtracking append."""
         self.catch_up: CatchUp | None = None
 
     @property
@@ -139,9 +139,10 @@ class FollowerProgress:
             # The rejection is stale if the follower has since acknowledged that index.
             if rejected <= self.match:
                 return False
-            self.become_probe()
+            self.start_backtracking()
             return True
-        # Only one probe is in flight at a time, so a rejection of any other index is stale.
+        # While backtracking, only one append is in flight at a time, so a rejection of any other
+        # index is stale.
         if rejected != self.next - 1:
             return False
         if rejected == self.match:
@@ -156,11 +157,11 @@ class FollowerProgress:
 
     # State transitions.
 
-    def become_probe(self) -> None:
+    def start_backtracking(self) -> None:
         after = (
             max(self.match, self.snapshot) if self.state is ProgressState.SNAPSHOT else self.match
         )
-        self._reset(ProgressState.PROBE)
+        self._reset(ProgressState.BACKTRACK)
         self._move_next(Index(after + 1))
 
     def become_replicate(self) -> None:
@@ -187,7 +188,7 @@ class FollowerProgress:
             # lost.
             self.paused = self.window.full
         else:
-            assert self.state is ProgressState.PROBE
+            assert self.state is ProgressState.BACKTRACK
             self.paused = True
         self.sent_commit = commit
 

@@ -1,7 +1,7 @@
 """Log replication: sending appends on the leader, and handling them on a follower.
 
     leader    … 4 5 5 5 6 6 │             previous = where the leader expects the logs to match
-    follower  … 4 5 5 4 4   │             rejected: "try (4, term 5)", one probe per term
+    follower  … 4 5 5 4 4   │             rejected: "try (4, term 5)", one append per term
 
 Appends aren't sent immediately. Instead, followers are marked as needing one, and the appends are
 built at the end of the turn. This coalesces proposals, responses and commit index updates into one
@@ -28,7 +28,7 @@ from microos._base.types import Index, NodeId, Term
 from microos._base.window import TransferWindow
 from microos.raft.configuration import voters
 from microos.raft.diagnostics import (
-    FollowerProbeStarted,
+    BacktrackingStarted,
     FollowerTooSlow,
     RaftDiagnostic,
     SnapshotStarted,
@@ -174,12 +174,12 @@ class LogReplication:
             )
         if not entries and not empty:
             return None
-        if not entries and progress.state is ProgressState.PROBE:
-            # Omit the commit index. A probe requires a response, and followers don't respond to a
-            # request that only advances the commit index.
+        if not entries and progress.state is ProgressState.BACKTRACK:
+            # Omit the commit index. Backtracking requires a response, and followers don't respond
+            # to a request that only advances the commit index.
             commit = Index(0)
         size = sum(map(entry_size, entries))
-        progress.probed_ms = self.heartbeat_ms
+        progress.backtracked_ms = self.heartbeat_ms
         progress.sent(Index(previous + len(entries)), len(entries), size, commit)
         return AppendRequest(self._term, previous, previous_term, commit, entries)
 
@@ -208,17 +208,19 @@ class LogReplication:
         # Ignore an acknowledgement for an index beyond the end of the leader's log.
         if response.index > self._log.last_index:
             return False
-        # A successful probe moves the follower to the `REPLICATE` state even if `match` doesn't
+        # An accepted append moves the follower to the `REPLICATE` state even if `match` doesn't
         # advance.
         is_new = progress.acknowledge(response.index)
         if not is_new and not (
-            progress.state is ProgressState.PROBE and response.index == progress.match
+            progress.state is ProgressState.BACKTRACK and response.index == progress.match
         ):
             return False
         if progress.state is ProgressState.REPLICATE:
             progress.window.free(response.index)
             progress.paused = False
-        elif progress.state is ProgressState.PROBE or progress.match + 1 >= self._log.first_index:
+        elif (
+            progress.state is ProgressState.BACKTRACK or progress.match + 1 >= self._log.first_index
+        ):
             progress.become_replicate()
         empty = progress.can_bump_commit(commit)
         if empty or progress.next <= self._log.last_index:
@@ -234,7 +236,7 @@ class LogReplication:
         replicated = progress.state is ProgressState.REPLICATE
         if progress.reject(response.index, hint):
             if replicated:
-                self._emit(FollowerProbeStarted(node_id, progress.next))
+                self._emit(BacktrackingStarted(node_id, progress.next))
             self.schedule(node_id, empty=True)
 
     def on_heartbeat_response(self, node_id: NodeId, sent_ms: int, now_ms: int) -> None:
@@ -245,18 +247,18 @@ class LogReplication:
         progress.active = True
         if 0 < sent_ms <= now_ms:
             progress.window.limit.measure(sent_ms / 1000.0, now_ms / 1000.0)
-            if progress.state is ProgressState.PROBE and sent_ms <= progress.probed_ms:
-                return  # The probe is still in transit, and repeating it would clog a slow link.
+            if progress.state is ProgressState.BACKTRACK and sent_ms <= progress.backtracked_ms:
+                return  # The append is still in transit, and repeating it would clog a slow link.
         progress.paused = False
-        if progress.match < self._log.last_index or progress.state is ProgressState.PROBE:
+        if progress.match < self._log.last_index or progress.state is ProgressState.BACKTRACK:
             self.schedule(node_id, empty=True)
 
     def unreachable(self, node_id: NodeId) -> None:
-        """Fall back to probing the node, because the messages in flight are probably lost."""
+        """Fall back to backtracking, because the messages in flight are probably lost."""
         progress = self.progress.get(node_id)
         if progress is not None and progress.state is ProgressState.REPLICATE:
-            progress.become_probe()
-            self._emit(FollowerProbeStarted(node_id, progress.next))
+            progress.start_backtracking()
+            self._emit(BacktrackingStarted(node_id, progress.next))
 
     def snapshot_sent(self, node_id: NodeId, ok: bool) -> None:
         """Record the end of a snapshot transfer, and pause until the follower responds."""
@@ -265,9 +267,9 @@ class LogReplication:
             return
         if not ok:
             progress.snapshot = Index(0)
-        progress.become_probe()
+        progress.start_backtracking()
         progress.paused = True
-        self._emit(FollowerProbeStarted(node_id, progress.next))
+        self._emit(BacktrackingStarted(node_id, progress.next))
 
     # Compaction.
 

@@ -51,7 +51,7 @@ from microos.ring.transit import M, TransitClock
 SLOW_AFTER = 0.25
 """Seconds without a response after which an owner is avoided, and a read is hedged."""
 
-PROBE_AFTER = 5.0
+RETRY_AVOIDED_AFTER = 5.0
 """Seconds after which reads try an avoided owner again. Writes wait until it has responded."""
 
 DEADLINE_SPREAD = 0.05
@@ -82,7 +82,7 @@ class DelegatedOperation(RingOperation, eq=False, kw_only=True):
 
         def preference(owner: ReplicaOwner) -> tuple[float, bool]:
             failed_at = self.links.failed_at.get(owner.node_id, -inf)
-            is_avoided = self._is_write or now < failed_at + PROBE_AFTER
+            is_avoided = self._is_write or now < failed_at + RETRY_AVOIDED_AFTER
             return failed_at if is_avoided else -inf, not context.is_near(owner.node_id)
 
         owners = context.ring.current(self.slot)

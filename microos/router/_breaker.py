@@ -1,4 +1,4 @@
-"""Circuit breakers, which stop calls to a failing instance and then probe for its recovery.
+"""Circuit breakers, which stop calls to a failing instance and then test whether it has recovered.
 
 There is one circuit per instance and endpoint. The load balancer (`_pick.py`) avoids an instance
 for about a second after a single failure, whereas a circuit opens only after repeated failures and
@@ -10,7 +10,7 @@ excludes the instance for longer:
         │ 3 successes, then              after cooldown·2^k      │  │ one failure:
         │ 10 s of slow start             (≤ 30 s, ± 50%)         ▼  │ k + 1
         └──────────────────────────────────────────────────── half-open
-                                                               `probes` calls at a time
+                                                               `trial_calls` at a time
 
 The sliding window is approximated by two buckets, which cover the current and the previous
 half-window. A call's outcome is ignored if the circuit has changed state since the call was sent.
@@ -19,9 +19,9 @@ Among n instances whose circuits are (c)losed, (o)pen or (h)alf-open, the candid
 
 | circuits | candidates |
 |---|---|
-| c c c o (o / n ≤ `eject_max`) | c, and h up to its probe limit |
+| c c c o (o / n ≤ `eject_max`) | c, and h up to its limit of trial calls |
 | c o o o (o / n > `eject_max`) | panic mode: o as well, because c alone would be overloaded |
-| h o o (none closed) | h, up to its probe limit |
+| h o o (none closed) | h, up to its limit of trial calls |
 | o o o | none: the call fails fast with `CircuitOpenError` |
 
 Source: Nygard, "Release It!" (2007), circuit breaker; Envoy, outlier detection (growing ejection
@@ -49,11 +49,11 @@ SLOW_START = 10.0
 SLOW_START_MIN = 0.1
 """The fraction of its normal traffic that an instance receives when slow start begins."""
 
-PROBE_WAIT = 0.1
-"""The `retry_after` delay, in seconds, to report while a probe is still in flight."""
+TRIAL_CALL_WAIT = 0.1
+"""The `retry_after` delay, in seconds, to report while a trial call is still in flight."""
 
 IDLE_AFTER = 10.0
-"""Seconds after its cooldown at which a circuit without probes no longer counts as blocking."""
+"""Seconds after its cooldown until a circuit without trial calls stops counting as blocking."""
 
 NO_PENALTIES: Mapping[str, float] = MappingProxyType({})
 
@@ -86,7 +86,7 @@ class Circuit:
         self.state = CircuitState.CLOSED
         self.generation = 0
         """Incremented on every state change."""
-        self.probes = 0
+        self.trial_calls = 0
         """The number of calls in flight through a half-open circuit."""
         self.until = 0.0
         """The time at which an open circuit may become half-open. Unused in the other states."""
@@ -108,7 +108,7 @@ class Circuit:
             return True
         if self.state == CircuitState.OPEN:
             return now >= self.until
-        return self.probes < self._settings.probes
+        return self.trial_calls < self._settings.trial_calls
 
     def is_cooling(self, now: float) -> bool:
         return self.state == CircuitState.OPEN and now < self.until
@@ -125,13 +125,13 @@ class Circuit:
         if moved:
             self._transition_to(CircuitState.HALF_OPEN)
         if self.state == CircuitState.HALF_OPEN:
-            self.probes += 1
+            self.trial_calls += 1
         return moved
 
     def drop(self) -> None:
         """Record that a call sent since the last state change ended without an outcome."""
         if self.state == CircuitState.HALF_OPEN:
-            self.probes -= 1
+            self.trial_calls -= 1
 
     def succeed(self, now: float) -> bool:
         """Record the success of a call sent since the last state change."""
@@ -141,7 +141,7 @@ class Circuit:
                 self._begin_half(now)
             self._calls[0] += 1
         elif self.state == CircuitState.HALF_OPEN:
-            self.probes -= 1
+            self.trial_calls -= 1
             self._successes += 1
             if self._successes >= SUCCESSES_TO_CLOSE:
                 self._transition_to(CircuitState.CLOSED)
@@ -181,7 +181,7 @@ class Circuit:
     def _transition_to(self, state: str) -> None:
         self.state = state
         self.generation += 1
-        self.probes = self._successes = 0
+        self.trial_calls = self._successes = 0
         self._consecutive = 0.0
         self._calls = [0.0, 0.0]
         self._failures = [0.0, 0.0]
@@ -202,8 +202,8 @@ class Circuit:
 
     def check(self) -> None:
         """Assert all invariants."""
-        assert 0 <= self.probes <= self._settings.probes
-        assert self.probes == 0 or self.state == CircuitState.HALF_OPEN
+        assert 0 <= self.trial_calls <= self._settings.trial_calls
+        assert self.trial_calls == 0 or self.state == CircuitState.HALF_OPEN
         assert 0 <= self._successes < SUCCESSES_TO_CLOSE
         assert 0.0 <= self._consecutive < self._settings.consecutive
         assert all(f <= c for f, c in zip(self._failures, self._calls, strict=True))
@@ -309,7 +309,7 @@ class EndpointCircuits:
     def retry_after(self, instances: Sequence[Candidate], now: float) -> float:
         """Return the number of seconds until any of these instances accepts calls again."""
         circuits = [self._circuits[instance.node_id] for instance in instances]
-        return min(c.until - now if c.is_cooling(now) else PROBE_WAIT for c in circuits)
+        return min(c.until - now if c.is_cooling(now) else TRIAL_CALL_WAIT for c in circuits)
 
     def begin(self, node: str, now: float) -> CircuitPermit:
         """Record the start of a call to an instance returned by `usable`."""
@@ -343,9 +343,9 @@ class EndpointCircuits:
         return {
             node: circuit.opened_at
             for node, circuit in self.unhealthy.items()
-            # Only a call closes a circuit, so one that nobody probes anymore is left out.
+            # Only a call closes a circuit, so one that nobody calls anymore is left out.
             if circuit.state != CircuitState.CLOSED
-            and (circuit.probes or now < circuit.until + IDLE_AFTER)
+            and (circuit.trial_calls or now < circuit.until + IDLE_AFTER)
         }
 
     def states(self) -> Mapping[str, str]:

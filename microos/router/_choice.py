@@ -117,7 +117,7 @@ class SelectedInstance:
         endpoint, now = self._endpoint, self._clock.now()
         endpoint.calls += 1
         # Recheck the instance, because it may have left the cluster since it was selected, or
-        # another thread may have started probing its circuit breaker.
+        # another thread may have started a trial call through its circuit breaker.
         if endpoint.may_call(self._candidate, now):
             self._attempt = endpoint.begin(self._candidate, now)
 

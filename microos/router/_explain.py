@@ -128,7 +128,7 @@ def _demotion_reasons(
     )
     return [
         "" if candidate in endpoint.candidates else "does not serve this endpoint",
-        f"circuit open; next probe in {wait:.1f} s" if is_open else "",
+        f"circuit open; next trial call in {wait:.1f} s" if is_open else "",
         "unreachable from this node" if is_unreachable else "",
         "failing a health check" if instance.health == "critical" and not is_unreachable else "",
         "node suspected by gossip" if instance.state == "suspect" else "",

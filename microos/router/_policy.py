@@ -94,9 +94,9 @@ class Breaker(msgspec.Struct, frozen=True):
 
     Each endpoint on each instance has its own circuit. The circuit opens after `consecutive`
     failures in a row, or when the failure rate reaches `failure_ratio`. After `cooldown` seconds,
-    the circuit becomes half-open and admits probe calls. Three successful probes close it again,
-    and traffic then ramps up over 10 seconds. Timeouts, lost connections and unavailability count
-    as failures, but handler exceptions don't.
+    the circuit becomes half-open and admits trial calls. Three successful trial calls close it
+    again, and traffic then ramps up over 10 seconds. Timeouts, lost connections and unavailability
+    count as failures, but handler exceptions don't.
 
     Raises:
         ValueError: If a value is out of range.
@@ -114,7 +114,7 @@ class Breaker(msgspec.Struct, frozen=True):
 
     cooldown: float = 1.0
     """Seconds that the circuit initially stays open. Defaults to 1. The cooldown doubles after each
-    failed probe and is subject to ±50% jitter. Both the initial and the doubled cooldown are
+    failed trial call and is subject to ±50% jitter. Both the initial and the doubled cooldown are
     limited to 30 seconds.
     """
 
@@ -126,8 +126,8 @@ class Breaker(msgspec.Struct, frozen=True):
     consecutive: int = 5
     """The number of consecutive failures that opens the circuit. Defaults to 5, as in Envoy."""
 
-    probes: int = 1
-    """The number of concurrent probe calls that a half-open circuit allows. Defaults to 1."""
+    trial_calls: int = 1
+    """The number of concurrent trial calls that a half-open circuit allows. Defaults to 1."""
 
     eject_max: float = 0.5
     """The largest fraction of instances that may be ejected while others are healthy, from 0 to 1.
@@ -147,7 +147,7 @@ class Breaker(msgspec.Struct, frozen=True):
         _check("Breaker.cooldown", expected, cooldown, lambda n: 0.0 < n <= COOLDOWN_MAX)
         _check_count("Breaker.minimum", 1, maximum, self.minimum)
         _check_count("Breaker.consecutive", 1, maximum, self.consecutive)
-        _check_count("Breaker.probes", 1, maximum, self.probes)
+        _check_count("Breaker.trial_calls", 1, maximum, self.trial_calls)
         _check("Breaker.eject_max", "between 0 and 1", self.eject_max, lambda n: 0.0 <= n <= 1.0)
 
 

@@ -5,8 +5,8 @@ When two consecutive calls to an instance fail, the caller gossips a failure rep
 caller uses that instance only as a last resort. A single report has no effect, because the
 reporter's own network may be at fault.
 
-The reporting nodes keep probing the instance, as they do with any suspect instance (`_pick.py`),
-and withdraw their reports once a call succeeds. The remaining nodes neither probe nor report the
+The reporting nodes keep trying the instance, as they do with any suspect instance (`_pick.py`),
+and withdraw their reports once a call succeeds. The remaining nodes neither try nor report the
 instance, so the cost doesn't grow with the cluster size. Gossip traffic is generated only when a
 report changes.
 """
@@ -26,7 +26,7 @@ REPORTERS_MIN = 2
 
 REPORT_TTL = 50.0
 """A report expires this many seconds after the last failure. The TTL exceeds the longest suspicion
-period between probes, so the report doesn't lapse while the instance keeps failing.
+period between trial calls, so the report doesn't lapse while the instance keeps failing.
 """
 
 ANNOUNCE_INTERVAL = 10.0

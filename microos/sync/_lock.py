@@ -780,7 +780,7 @@ class Lock(Handle):
         try:
             self._scope.__exit__(kind, error, traceback)
             deadline = self._clock.now() + RELEASE_TIMEOUT
-            with self._clock.timeout_at(deadline), self._kernel.quorum_probe.until_cluster_gone():
+            with self._clock.timeout_at(deadline), self._kernel.quorum_check.until_cluster_gone():
                 lease._revoked = await self._submit_release(lease._session, command)
                 is_released = True
         except trio.Cancelled:

@@ -243,7 +243,7 @@ class TaskWorker:
 
     async def _is_loop_responsive(self) -> bool:
         with self._clock.timeout_at(self._clock.now() + LOOP_TIMEOUT):
-            await self._kernel.runtime.loop.probe()
+            await self._kernel.runtime.loop.ping()
             return True
         return False
 

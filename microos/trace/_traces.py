@@ -582,7 +582,7 @@ class _TraceOutbox:
             for id in self._unacknowledged | others
         }
         excluded = {self._kernel.node_id}
-        with self._kernel.quorum_probe.until_cluster_gone():
+        with self._kernel.quorum_check.until_cluster_gone():
             while batch := next(self._batches(traces, excluded), None):
                 node_id, sent = batch
                 try:

@@ -11,8 +11,8 @@ A read is denied if its result doesn't reveal `SECRET`, and a write is denied if
 `AdminCaller`.
 
 The matrix has to be complete. If you add an admin operation, an endpoint for untrusted clients or a
-state machine command, the test fails until you add a probe that reaches it, or list it below with
-the reason why it needs none.
+state machine command, the test fails until you add an attempt that reaches it, or list it below
+with the reason why it needs none.
 """
 
 # ruff: noqa: RUF024  # The arguments that operations share are never modified.
@@ -111,7 +111,7 @@ OPERATOR, HOLDER, MEMBER, CLIENT = range(4)
 
 DELIVERED: list[object] = []
 
-Probe = Callable[[Any], Any]
+Attempt = Callable[[Any], Any]
 
 
 @dataclass
@@ -119,8 +119,8 @@ class Resource:
     """The ways to reach one resource."""
 
     name: str
-    reads: list[Probe] = field(default_factory=list)
-    writes: list[Probe] = field(default_factory=list)
+    reads: list[Attempt] = field(default_factory=list)
+    writes: list[Attempt] = field(default_factory=list)
     """Writes, and reads whose result doesn't contain `SECRET`."""
     commands: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The arguments of each admin operation that reaches the resource."""
@@ -419,7 +419,7 @@ RESOURCES = [
             lambda node: node.monitor.statistics(),
             lambda node: node.monitor.findings(),
             lambda node: node._features.health_reports.symptoms_query.ask(b"", 1.0),
-            lambda node: node._features.health_reports.probe_network((), 2.5),
+            lambda node: node._features.health_reports.run_network_tests((), 2.5),
             lambda node: node.history.read(),
             lambda node: node.metrics.cluster("microos_ready"),
             lambda node: node.call(microos.remote("microos.statistics", returns=Any), node="n0"),
@@ -463,7 +463,7 @@ RESOURCES = [
     ),
 ]
 
-MEMBER_METHODS: list[Probe] = [
+MEMBER_METHODS: list[Attempt] = [
     lambda node: node.auth.accounts.update(SECRET, disabled=True),
     lambda node: node.backup(),
     lambda node: node.backup(stale=True),
@@ -479,7 +479,7 @@ MEMBER_METHODS: list[Probe] = [
 
 DURABLE_KEY = name_of(f"{SECRET}-durable", SECRET.encode())
 AUDIT = AuditContext(1, "web", "n3")
-RAW_REQUESTS: list[Probe] = [
+RAW_REQUESTS: list[Attempt] = [
     lambda node: submit(node, AuthStateMachine, DeleteAccount(AUDIT, SECRET)),
     lambda node: submit(node, AuthStateMachine, UpdateAccount(AUDIT, StoredAccount(SECRET))),
     lambda node: submit(node, AuthStateMachine, RemoveRule(AUDIT, 1)),
@@ -561,7 +561,7 @@ FORGED_EVENT = encode(EventRecord("microos.node.joined", SECRET, "", 0, "web", b
 SCHEDULE = AdvanceSchedule(
     f"shop.{SECRET}_job", None, ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0), 0.0, 1e11
 )
-WORKER_REQUESTS: list[Probe] = [
+WORKER_REQUESTS: list[Attempt] = [
     lambda node: submit(node, TaskStateMachine, SCHEDULE),
     lambda node: node._features.task_inspector.read_schedule(SCHEDULE.name, 2.0),
     lambda node: operate(node, RegisterWorker(1, node.id, node.name, (FunctionSpec(TASK.name),))),
@@ -619,7 +619,7 @@ def services(number: int) -> list[Service]:
 
 
 class Matrix:
-    """A cluster in which every resource holds `SECRET`, and the results of probing it."""
+    """A cluster in which every resource holds `SECRET`, and the results of attacking it."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -754,15 +754,15 @@ class Matrix:
         return kind(node, node._kernel.runtime.clock, node._kernel.access, 5.0, token)
 
     async def expect(
-        self, what: str, probe: Callable[[], Any], *, allowed: bool, reveals: bool
+        self, what: str, attempt: Callable[[], Any], *, allowed: bool, reveals: bool
     ) -> None:
-        """Record a failure unless `probe` has the expected outcome."""
+        """Record a failure unless `attempt` has the expected outcome."""
         clock, result = self.cluster[OPERATOR]._kernel.runtime.clock, None
         # Only a read can be denied silently. For a write, anything else is wrong either way.
         is_allowed, outcome = not (allowed or reveals), "timed out"
         try:
             with clock.timeout_at(clock.now() + 3.0):
-                result = probe()
+                result = attempt()
                 result = await result if inspect.isawaitable(result) else result
                 is_allowed, outcome = SECRET in repr(result) or not reveals, repr(result)
         except MicroosError as error:
@@ -771,25 +771,25 @@ class Matrix:
         if is_allowed != allowed:
             self.failures.append(f"{what}: {outcome[:200]}")
 
-    async def probe_library(self, number: int, route: str) -> None:
+    async def try_library(self, number: int, route: str) -> None:
         for for_data in (True, False):
             for kind, identity in (await self.callers(for_data=for_data)).items():
                 node = await self.become(number, identity)
-                probes = [
+                attempts = [
                     (resource.name, each, each in resource.reads)
                     for resource in RESOURCES
                     for each in (*resource.reads, *resource.writes)
                     if resource.is_data == for_data
                 ]
                 if not for_data and kind != "denied":  # No rule locks an administrator out.
-                    probes.append(("policy", add_rule, False))
+                    attempts.append(("policy", add_rule, False))
                 if not for_data and kind != "allowed" and number == MEMBER:
-                    probes += [("cluster", each, False) for each in MEMBER_METHODS]
+                    attempts += [("cluster", each, False) for each in MEMBER_METHODS]
                 if kind == "anonymous" and number == CLIENT:
-                    probes += [("requests", each, False) for each in RAW_REQUESTS]
+                    attempts += [("requests", each, False) for each in RAW_REQUESTS]
                 for each in WORKER_REQUESTS if (kind, number) == ("allowed", CLIENT) else ():
                     await self.expect("worker", partial(each, node), allowed=False, reveals=False)
-                for name, each, reveals in probes:
+                for name, each, reveals in attempts:
                     await self.expect(
                         f"{route}, {kind}, {name} (line {each.__code__.co_firstlineno})",
                         partial(each, node),
@@ -797,7 +797,7 @@ class Matrix:
                         reveals=reveals,
                     )
 
-    async def probe_commands(self) -> None:
+    async def try_commands(self) -> None:
         # The node's own service may do anything, which its admin callers must not inherit.
         await self.become(MEMBER, (await self.callers(for_data=True))["allowed"])
         for resource in RESOURCES:
@@ -816,7 +816,7 @@ class Matrix:
                         reveals=reveals and name != "db.count",
                     )
 
-    async def probe_scopes(self) -> None:
+    async def try_scopes(self) -> None:
         """Check every admin operation against its scope, and against a rule for it alone."""
         node = self.cluster[MEMBER]
         access, rules = node._kernel.access, node._kernel.access.policy.rules
@@ -848,7 +848,7 @@ class Matrix:
                 await check(f"the node's token and a rule for {other.resource}", each, None, False)
                 access.replace(rules, "enforce")
 
-    async def probe_internal_endpoints(self) -> None:
+    async def try_internal_endpoints(self) -> None:
         """Call everything that isn't a service's endpoint, with every right there is."""
         allowed = (await self.callers(for_data=True))["allowed"]
         holder = self.cluster[HOLDER]._kernel
@@ -883,7 +883,7 @@ class Matrix:
                         )
 
     async def unlisted(self) -> set[str]:
-        """Return whatever a caller can reach that has neither a probe nor a reason to lack one."""
+        """Return whatever a caller can reach that is neither attempted nor exempt."""
         kernel = self.cluster[HOLDER]._kernel
         found = {*operations()} - {*SCOPE_ONLY, *SELF_AUTHENTICATED}
         found -= {name for resource in RESOURCES for name in resource.commands}
@@ -895,12 +895,12 @@ class Matrix:
         found -= {name for names in OPEN_ENDPOINTS.values() for name in names.split()}
         admin = Actor(await self.identity("ann", [ADMIN, "data"]), "web", self.cluster[CLIENT].id)
         found -= self.denied
-        probed = {*self.denied, *OWN_SESSION_COMMANDS}
+        attempted = {*self.denied, *OWN_SESSION_COMMANDS}
         with on_behalf_of(admin):
             for state_machine in kernel.state_machines.all:
                 commands = get_args(vars(type(state_machine))["__orig_bases__"][0])[0]
                 for kind in get_args(commands) or [commands]:
-                    if kind.__name__ not in probed and not is_for_members(
+                    if kind.__name__ not in attempted and not is_for_members(
                         state_machine, kind, kernel.access
                     ):
                         found.add(kind.__name__)
@@ -948,11 +948,11 @@ def test_every_route_to_every_resource_applies_the_same_rules() -> None:
         matrix = Matrix(cluster)
         await matrix.populate()
 
-        await matrix.probe_library(MEMBER, "member")
-        await matrix.probe_library(CLIENT, "client")
-        await matrix.probe_commands()
-        await matrix.probe_scopes()
-        await matrix.probe_internal_endpoints()
+        await matrix.try_library(MEMBER, "member")
+        await matrix.try_library(CLIENT, "client")
+        await matrix.try_commands()
+        await matrix.try_scopes()
+        await matrix.try_internal_endpoints()
 
         assert not matrix.failures, "\n".join(matrix.failures)
         assert not (unlisted := await matrix.unlisted()), " ".join(sorted(unlisted))

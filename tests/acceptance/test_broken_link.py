@@ -153,7 +153,7 @@ def test_a_client_has_a_change_or_knows_that_it_is_stale_within_the_bound(fault:
             return bool(client.config.read("limit").value == value)
 
         for value in range(1, 4):
-            await cluster.sleep(6.7)  # Vary the phase relative to the client's probes.
+            await cluster.sleep(6.7)  # Vary the phase relative to the client's freshness checks.
             assert not client.config.read("limit").is_stale
             member = followed(cluster, 3)
             others = [number for number in range(3) if number != member]

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import microos
-from microos._net.resumption import IDLE_BEFORE_PROBE, PROBE_WAIT
+from microos._net.resumption import IDLE_BEFORE_KEEPALIVE, KEEPALIVE_WAIT
 from microos.errors import NoMemberError, UncertainError
 from microos.service._service import Service
 from tests.acceptance.test_client import start_client
@@ -21,7 +21,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 CALLER, CALLEE, SPARE = 2, 3, 1
-PAUSE = 3 * (IDLE_BEFORE_PROBE + PROBE_WAIT)
+PAUSE = 3 * (IDLE_BEFORE_KEEPALIVE + KEEPALIVE_WAIT)
 
 
 class Solver:
@@ -189,7 +189,7 @@ def test_a_stream_without_a_deadline_ends_when_a_paused_host_vanishes(lost: int)
 
             survivor = CALLER + CALLEE - lost
             await cluster.wait_until(
-                lambda: survivor in solver.ended, IDLE_BEFORE_PROBE + PROBE_WAIT
+                lambda: survivor in solver.ended, IDLE_BEFORE_KEEPALIVE + KEEPALIVE_WAIT
             )
             nursery.cancel_scope.cancel()
 

@@ -213,7 +213,7 @@ def test_a_large_last_response_survives_calls_that_cross_the_servers_shutdown() 
             data = await receive(size)
             if len(data) > 1000:
                 await cluster.wait_until(lambda: not has_link(connection.node_id), 30.0)
-                connection.send_probe()
+                connection.send_keepalive()
                 await cluster.sleep(0.02)
             return data
 

@@ -105,7 +105,9 @@ class Shop:
                 break
             assert cluster.now < deadline, found
             await cluster.sleep(2.0)
-        assert [each.check for each in await cluster[1].monitor.findings(probe=True)] == [*checks]
+        assert [each.check for each in await cluster[1].monitor.findings(test_network=True)] == [
+            *checks
+        ]
         return found
 
     async def expect_silence(self, seconds: float) -> None:
@@ -277,7 +279,7 @@ def test_polls_share_their_work_and_survive_a_hung_node_and_a_lost_quorum() -> N
         assert requests == {"microos.symptoms": 10, "microos.reachability": 1}
 
         cluster.block_udp([1], [2])
-        await cluster[0].monitor.findings(probe=True)
+        await cluster[0].monitor.findings(test_network=True)
         assert [each.check for each in await monitor.findings()] == ["network_path"]
         cluster.hub.udp_blocked.clear()
         await shop.expect()
@@ -298,7 +300,7 @@ def test_a_node_that_has_just_started_reports_nothing_critical() -> None:
     async def scenario(cluster: Cluster) -> None:
         while cluster.machines[0].node is None:
             await cluster.sleep(0.001)
-        found = await cluster[0].monitor.findings(probe=True)
+        found = await cluster[0].monitor.findings(test_network=True)
         assert [each.check for each in found if each.level == "critical"] == []
 
     run_cluster(scenario, 1)

@@ -41,13 +41,15 @@ def test_a_node_of_another_user_is_rejected_and_told_why() -> None:
             await cluster[3].wait_ready(10.0)
 
         assert {member.name for member in cluster[0].members()} == {"n0", "n1", "n2"}
-        findings = await cluster[0].monitor.findings(probe=True)
+        findings = await cluster[0].monitor.findings(test_network=True)
         assert [each.check for each in findings if "user" in each.problem] == ["rejected_join"]
 
     run_cluster(scenario, 4, first=0)
 
 
-@pytest.mark.parametrize("flags", [0, wire.FLAG_CONTROL, wire.FLAG_PROBE, wire.FLAG_ADMISSION])
+@pytest.mark.parametrize(
+    "flags", [0, wire.FLAG_CONTROL, wire.FLAG_REACHABILITY, wire.FLAG_ADMISSION]
+)
 def test_no_kind_of_connection_can_skip_the_proof(flags: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await start_as_ann(cluster, 1)

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 import microos
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, Incarnation, NodeId, untrusted_node_id
-from microos._net.handshake import PathProbe
-from microos._net.path_probe import TcpProbe, probe_tcp
+from microos._net.handshake import PathRequest
+from microos._net.reachability import TcpResult, check_tcp
 from microos._security.keyring import format_key
 from microos._telemetry.log_record import LogRecord
 from microos.errors import NoMemberError, NoQuorumError
@@ -70,7 +70,7 @@ async def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
 async def network_problems(cluster: Cluster, number: int = 0) -> list[str]:
     """Return the findings about the network, which must arrive within the default timeout."""
     started = cluster.now
-    findings = await cluster[number].monitor.findings(probe=True)
+    findings = await cluster[number].monitor.findings(test_network=True)
     assert cluster.now - started < 4.5
     words = ("likely cause", "not tested", "not responding", "no live instance")
     return [each.problem for each in findings if any(w in each.problem for w in words)]
@@ -160,7 +160,7 @@ def test_doctor_reports_calls_to_a_service_that_is_cut_off(settings: Settings) -
 def test_a_client_is_reported_only_if_it_takes_long_to_start() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def is_reported() -> bool:
-            findings = await cluster[0].monitor.findings(probe=True)
+            findings = await cluster[0].monitor.findings(test_network=True)
             return any(each.problem.startswith(name) for each in findings)
 
         await start_members(cluster)
@@ -255,8 +255,8 @@ def test_an_untrusted_client_cannot_scan_ports_with_dial_backs() -> None:
 
         async def claim(address: Address) -> tuple[str, int]:
             links.me, started = lambda: replace(hello, address=address), cluster.now
-            probe = await probe_tcp(links, member, None, PathProbe(dial_back=True), 5.0)
-            return probe.dial_back, int(cluster.now - started)
+            result = await check_tcp(links, member, None, PathRequest(dial_back=True), 5.0)
+            return result.dial_back, int(cluster.now - started)
 
         await cluster.hub.host("neighbor", ip=hello.address.host).listen(Address("", 22))
         assert await claim(hello.address) == ("ok", 0)
@@ -269,7 +269,8 @@ def test_an_untrusted_client_cannot_scan_ports_with_dial_backs() -> None:
 
 def test_one_cause_gives_one_short_finding_however_large_the_cluster() -> None:
     paths = [
-        PathResult(f"n{n}", Address(f"10.0.0.{n}", 7946), TcpProbe("ok"), "mtu") for n in range(200)
+        PathResult(f"n{n}", Address(f"10.0.0.{n}", 7946), TcpResult("ok"), "mtu")
+        for n in range(200)
     ]
     reports = {f"n{n}": ReachabilityReport(tuple(paths[n + 1 :][:TARGETS_MAX])) for n in range(200)}
 
@@ -286,9 +287,9 @@ def member(node_id: NodeId, name: str, host: str) -> GossipMember:
     )
 
 
-def test_a_node_that_leaves_while_it_is_probed_is_not_reported() -> None:
+def test_a_node_that_leaves_while_it_is_tested_is_not_reported() -> None:
     left = replace(member(NodeId("a" * 32), "api", "10.0.0.1"), state=MemberState.LEFT)
-    report = ReachabilityReport((PathResult(left.name, left.address, TcpProbe("reset")),))
+    report = ReachabilityReport((PathResult(left.name, left.address, TcpResult("reset")),))
     encoded = {"web": encode(report)}
     assert read_reports(encoded, [left]) == {"web": ReachabilityReport()}
 
@@ -300,7 +301,7 @@ def test_a_node_that_leaves_while_it_is_probed_is_not_reported() -> None:
 def test_an_untrusted_client_can_only_report_its_own_paths_to_known_nodes() -> None:
     daemon = member(NodeId("a" * 32), "daemon", "10.0.0.1")
     client = member(untrusted_node_id("b" * 32, "c" * 16), "client", "10.0.0.2")
-    path = PathResult(daemon.name, daemon.address, TcpProbe("dropped"))
+    path = PathResult(daemon.name, daemon.address, TcpResult("dropped"))
     invented = replace(path, address=Address("10.0.0.9", 22))
     report = ReachabilityReport((replace(path, seen_from="10.0.0.8"), invented))
 

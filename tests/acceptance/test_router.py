@@ -224,9 +224,9 @@ def test_idempotent_calls_succeed_fast_while_any_instance_is_reachable(seed: int
 
 
 @pytest.mark.slow
-def test_circuit_breaker_opens_at_its_threshold_then_probes_and_closes() -> None:
+def test_circuit_breaker_opens_at_its_threshold_then_admits_trial_calls_and_closes() -> None:
     work = Work(1)
-    breaker = Breaker(consecutive=4, cooldown=2.0, probes=2)
+    breaker = Breaker(consecutive=4, cooldown=2.0, trial_calls=2)
 
     async def scenario(cluster: Cluster) -> None:
         await work.wait_until_known(cluster)

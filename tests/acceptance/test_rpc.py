@@ -14,7 +14,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import BootId
 from microos._net.diagnostics import LinkLost
-from microos._net.resumption import IDLE_BEFORE_PROBE, PROBE_WAIT
+from microos._net.resumption import IDLE_BEFORE_KEEPALIVE, KEEPALIVE_WAIT
 from microos.errors import (
     ConflictError,
     LeaseLostError,
@@ -414,7 +414,10 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
         for id in (0, 1):
             assert responses[id] == (2, id)
         # A call to a vanished machine fails with its connection, not with gossip's verdict.
-        assert cluster.now <= crashed + (IDLE_BEFORE_PROBE + PROBE_WAIT if silent else 0.0) + 1.0
+        assert (
+            cluster.now
+            <= crashed + (IDLE_BEFORE_KEEPALIVE + KEEPALIVE_WAIT if silent else 0.0) + 1.0
+        )
 
     run_cluster(scenario, 3, seed=11, services=work)
 
@@ -659,7 +662,7 @@ def test_half_open_connection_is_detected(both: bool) -> None:
                 if note.at >= started
             )
 
-        bound = IDLE_BEFORE_PROBE + PROBE_WAIT + 0.1
+        bound = IDLE_BEFORE_KEEPALIVE + KEEPALIVE_WAIT + 0.1
         await cluster.wait_until(
             lambda: found(0, one) and (found(1, other) or not both),
             bound,

@@ -55,7 +55,7 @@ async def enforce(cluster: Cluster) -> AuthSettings:
 async def problems(cluster: Cluster) -> str:
     """Return what `microos doctor` reports to a caller without a token."""
     with on_behalf_of(Actor(None, kind="exempt")):
-        findings = await cluster[0].monitor.findings(probe=True)
+        findings = await cluster[0].monitor.findings(test_network=True)
     return "\n".join(finding.problem for finding in findings)
 
 

@@ -195,14 +195,14 @@ async def test_an_incomplete_leave_fails_and_still_exits_the_process(
 
 
 @pytest.mark.parametrize("reason", ["", "29 of its 1024 slots are not in sync yet"])
-async def test_the_status_agrees_with_the_readiness_probe(
+async def test_the_status_agrees_with_the_readiness_endpoint(
     autojump_clock: MockClock, setup: NodeSetup, reason: str
 ) -> None:
     setup.node.monitor.unready_reason = reason
     async with setup.clients() as [client]:
         status = await client.ask("status")
 
-    assert status.result["readiness_probe"] == (reason or "passing")
+    assert status.result["readiness"] == (reason or "passing")
 
 
 @pytest.mark.parametrize(

@@ -25,35 +25,35 @@ def running_under() -> str:
 
 
 async def test_application_code_runs_in_its_front_end(app: App) -> None:
-    probe = microos.Service("probe")
+    sample = microos.Service("sample")
     seen = {"test": running_under()}
 
     def record(place: str) -> int:
         seen[place] = running_under()
         return 0
 
-    @probe.rpc
+    @sample.rpc
     async def unary() -> int:
         return record("handler")
 
-    @probe.rpc
+    @sample.rpc
     async def stream(items: AsyncIterator[int]) -> AsyncIterator[int]:
         async for _ in items:
             yield record("stream handler")
 
-    @probe.on("ping")
+    @sample.on("ping")
     async def subscriber(value: int) -> None:
         record("subscriber")
 
-    @probe.on("ping", group="consumer", durable=True)
+    @sample.on("ping", group="consumer", durable=True)
     async def consumer(value: int) -> None:
         record("consumer")
 
-    @probe.check
+    @sample.check
     async def check() -> None:
         record("check")
 
-    @probe.leader_task
+    @sample.leader_task
     async def leader_task() -> None:
         record("leader task")
 
@@ -65,7 +65,7 @@ async def test_application_code_runs_in_its_front_end(app: App) -> None:
     async def items() -> AsyncIterator[int]:
         yield record("request stream")
 
-    await app.open(probe)
+    await app.open(sample)
     node = await app.open(middleware=[middleware])
     await app.gather(lambda: node.call(unary))
     assert [item async for item in node.call(stream, items())] == [0]

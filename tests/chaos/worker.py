@@ -5,7 +5,7 @@
 CONFIG is a `WorkerConfig` as JSON. On SIGTERM the node drains and stops. Each line on standard
 input is a `Request`, which is answered with a `Response` on standard output:
 
-    ready         wait until the readiness probe passes
+    ready         wait until the readiness endpoint passes
     operations    retry every kind of operation until it succeeds
     redundancy    wait until the cluster can lose a node
     fill_log      write enough that the disks need more space

@@ -25,7 +25,7 @@ class FakeEngine:
         self.is_responding = threading.Event()
         self.is_responding.set()
 
-    def probe(self) -> None:
+    def ping(self) -> None:
         self.is_responding.wait()
         if self.error is not None:
             raise self.error
@@ -37,11 +37,11 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
     fake, start = FakeEngine(), Kernel.start
 
     async def start_with_engine(kernel: Kernel, nursery: trio.Nursery) -> None:
-        kernel.engines.add("kv.backend", URL, fake.probe)
+        kernel.engines.add("kv.backend", URL, fake.ping)
         await start(kernel, nursery)
 
     monkeypatch.setattr(Kernel, "start", start_with_engine)
-    monkeypatch.setattr(engines, "PROBE_INTERVAL", 0.01)
+    monkeypatch.setattr(engines, "PING_INTERVAL", 0.01)
     monkeypatch.setattr(engines, "STARTUP_TIMEOUT", 0.0)
     return fake
 
@@ -109,10 +109,10 @@ async def test_a_member_restarts_during_an_outage_and_reports_it_until_it_ends(
             pass
 
 
-async def test_an_engine_is_reported_while_its_probe_hangs(
+async def test_an_engine_is_reported_while_its_ping_hangs(
     engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engines, "PROBE_TIMEOUT", 0.1)
+    monkeypatch.setattr(engines, "PING_TIMEOUT", 0.1)
     async with open_node(tmp_path) as node:
         await node.wait_ready()
         engine.is_responding.clear()

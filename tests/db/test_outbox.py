@@ -252,7 +252,7 @@ def test_nothing_is_lost_when_the_server_is_killed_under_load(
     server: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_service, "CHECK_INTERVAL", 0.2)
-    monkeypatch.setattr(engines, "PROBE_INTERVAL", 0.2)
+    monkeypatch.setattr(engines, "PING_INTERVAL", 0.2)
     with engine.begin() as connection:
         connection.execute(sa.insert(Account), {"id": 1, "balance": 0})
     deposits, is_done = list[None](), False

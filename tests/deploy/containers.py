@@ -55,7 +55,7 @@ class Spec:
     files: Mapping[str, str] = field(default_factory=dict)
     """The same for read-only files and directories."""
     directory: str = "/"
-    probes: Sequence[Sequence[str]] = ()
+    health_commands: Sequence[Sequence[str]] = ()
     """Commands that all succeed in the container once it is ready."""
 
 
@@ -116,8 +116,8 @@ class Container:
         except RuntimeError as error:
             raise UnavailableError(str(error)) from None
 
-    def probe(self) -> None:
-        for command in self.spec.probes:
+    def check_health(self) -> None:
+        for command in self.spec.health_commands:
             self.run(*command)
 
     def stop(self) -> None:

@@ -1,7 +1,7 @@
 """Starts what the files in `deploy/` and the deployment guide describe, as real processes.
 
 These tests stand in for Docker, the kubelet and systemd (see `containers.py`), but every command,
-variable, user, volume and probe comes from the files.
+variable, user, volume and health command comes from the files.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def from_image(arguments: Sequence[str] | None, environment: dict[str, str]) -> 
         json.loads(IMAGE["ENTRYPOINT"]) + (arguments or json.loads(IMAGE["CMD"])),
         files.variables(IMAGE["ENV"]) | environment,
         IMAGE["USER"],
-        probes=[json.loads(IMAGE["HEALTHCHECK"].partition(" CMD ")[2])],
+        health_commands=[json.loads(IMAGE["HEALTHCHECK"].partition(" CMD ")[2])],
     )
 
 
@@ -130,9 +130,9 @@ def check_scraped(prometheus: Container, instances: int) -> None:
 
 
 def check_formed(nodes: Sequence[Container], *doctor: str) -> None:
-    """Check that the probes pass and that doctor succeeds, which takes three voters."""
+    """Check that the health commands pass and that doctor succeeds, which takes three voters."""
     for node in nodes:
-        until(node.probe, f"the probes of {node.host.name} pass")
+        until(node.check_health, f"the health commands of {node.host.name} pass")
     until(partial(nodes[0].run, *doctor), "doctor finds nothing")
 
 
@@ -142,7 +142,7 @@ def check_dedicated(
     prometheus: Container,
     restart: Callable[[Container], Container] = lambda old: Container(old.host, old.spec),
 ) -> None:
-    """Check a cluster of daemons before and after a rolling restart that only its probes gate."""
+    """Check a cluster of daemons before and after a rolling restart gated only by their health."""
 
     def identities() -> list[str]:
         return [json.loads(each.run("microos", "status", "--json"))["node"] for each in nodes]
@@ -159,7 +159,7 @@ def check_dedicated(
         nodes[index].stop()
         client.insist("lock", "rollout", 5)
         nodes[index] = restart(nodes[index])
-        until(nodes[index].probe, f"the probes of {nodes[index].host.name} pass")
+        until(nodes[index].check_health, f"the health commands of {nodes[index].host.name} pass")
 
     assert [client.insist("get", key) for key in keys] == keys  # The bucket is in memory.
     assert identities() == before
@@ -200,7 +200,7 @@ def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:
             environment | {"MICROOS_NODE": state},  # The commands need it.
             volumes={state: volume(host, Spec.user, unit["StateDirectoryMode"])},
             files={"/opt/microos/bin": str(installation().bin)},
-            probes=[request(f"{host.ip}:7980", "/health/ready")],
+            health_commands=[request(f"{host.ip}:7980", "/health/ready")],
         )
         nodes.append(Container(host, spec))
     settings = files.variables(files.snippet("client.env").replace("replace-me", SECRET))
@@ -269,7 +269,9 @@ def test_the_pods_of_the_chart_survive_a_rolling_restart(lan: Lan) -> None:
             from_image(container["args"], pod_environment(container, pod, host.ip)),
             user=f"{context['runAsUser']}:{context['runAsGroup']}",
             volumes={container["volumeMounts"][0]["mountPath"]: claim},
-            probes=[request(f"{host.ip}:{ports[each['port']]}", each["path"]) for each in probes],
+            health_commands=[
+                request(f"{host.ip}:{ports[each['port']]}", each["path"]) for each in probes
+            ],
         )
         return Container(host, spec)
 
@@ -298,7 +300,7 @@ def test_the_embedded_application_survives_a_rolling_restart(lan: Lan) -> None:
             ["sh", "-ec", files.snippet("embedded")],
             volumes={"/srv": directory},
             directory="/srv",
-            probes=[request(f"{host.ip}:8000", "/microos/health/ready")],
+            health_commands=[request(f"{host.ip}:8000", "/microos/health/ready")],
         )
         nodes.append(Container(host, spec))
     doctor = ("sh", "-ec", files.snippet("check"))

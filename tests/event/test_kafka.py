@@ -523,7 +523,7 @@ async def test_nothing_is_lost_when_the_broker_is_killed(
         assert list(dict.fromkeys(numbers)) == sorted(set(numbers))
 
 
-async def test_the_probe_reports_a_fenced_broker() -> None:
+async def test_the_ping_reports_a_fenced_broker() -> None:
     """A broker that resumes after a hang omits itself from the metadata for a moment."""
 
     async def serve(stream: trio.SocketStream) -> None:
@@ -545,10 +545,10 @@ async def test_the_probe_reports_a_fenced_broker() -> None:
         (listener,) = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
         port, is_fenced = listener.socket.getsockname()[1], False
         cluster = KafkaCluster(f"kafka://127.0.0.1:{port}", "shop")
-        await cluster.run(cluster.probe, 30.0)
+        await cluster.run(cluster.ping, 30.0)
         is_fenced = True
         with pytest.raises(UnavailableError):
-            await cluster.run(cluster.probe, 0.5)
+            await cluster.run(cluster.ping, 0.5)
         nursery.cancel_scope.cancel()
 
 
@@ -620,7 +620,7 @@ async def test_a_restarted_member_with_a_handler_gets_ready_without_kafka(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("microos.event._kafka.cluster.TIMEOUT", 0.1)
-    monkeypatch.setattr(KafkaCluster, "probe", partialmethod(KafkaCluster.probe, 0.5))
+    monkeypatch.setattr(KafkaCluster, "ping", partialmethod(KafkaCluster.ping, 0.5))
     shop = Service("shop")
 
     @shop.on("order.placed", group="shop", durable=True)

@@ -121,7 +121,7 @@ async def test_a_wrong_url_stops_even_a_restarting_member(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     # A rejection that arrives late, on a busy machine, would count as an outage.
-    monkeypatch.setattr(KafkaCluster, "probe", partialmethod(KafkaCluster.probe, TIMEOUT))
+    monkeypatch.setattr(KafkaCluster, "ping", partialmethod(KafkaCluster.ping, TIMEOUT))
     make_certificate(cluster.authority.with_name("stranger.pem"))
     url = cluster.url("wrong.")
     for old, new in zip(right.split(), wrong.split(), strict=True):
@@ -169,9 +169,9 @@ async def test_a_broker_that_dies_during_the_login_has_not_rejected_it(
             )
             was_cut = False
             while not was_cut:
-                was_cut = last in cut_at  # The next probe sees the error.
+                was_cut = last in cut_at  # The next ping sees the error.
                 with pytest.raises(UnavailableError):
-                    await kafka.run(kafka.probe, 0.5)
+                    await kafka.run(kafka.ping, 0.5)
             kafka.close()
             nursery.cancel_scope.cancel()
 

@@ -13,7 +13,7 @@ import trio
 import microos
 from microos import Event, Service, Settings
 from microos._base import limits
-from microos.event._subscriber import PROBE_INTERVAL, PROBE_TIMEOUT
+from microos.event._subscriber import ACCESS_CHECK_INTERVAL, ACCESS_CHECK_TIMEOUT
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_events import SETTINGS, TTL, Group, Run, joined, key_of, members
 from tests.log_events import logged_fields
@@ -21,7 +21,7 @@ from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.system
 
-HANDOVER = PROBE_INTERVAL + 2 * PROBE_TIMEOUT + 2.0
+HANDOVER = ACCESS_CHECK_INTERVAL + 2 * ACCESS_CHECK_TIMEOUT + 2.0
 """Seconds until a stalled consumer has left, including one command that times out locally."""
 
 

@@ -444,7 +444,7 @@ def test_cached_pages_and_sessions_work_under_wsgi_and_asgi() -> None:
     assert (a == b != c == d, visits) == (True, [b"1", b"2"])
 
 
-def test_a_probe_has_no_body_in_response_to_head(node: blocking.Node) -> None:
+def test_a_health_endpoint_has_no_body_in_response_to_head(node: blocking.Node) -> None:
     middleware = NodeMiddleware(lambda request: HttpResponse(status=404))
 
     with using_node(node):

@@ -168,7 +168,7 @@ def test_errors_become_responses_and_are_traced(
     assert sum(each.fields["path"] == "/open" for each in spans) == 1
 
 
-def test_probes_are_neither_counted_nor_listed_as_requests() -> None:
+def test_health_endpoints_are_neither_counted_nor_listed_as_requests() -> None:
     app = FastAPI()
     install(app, settings=SETTINGS)
 

@@ -314,7 +314,7 @@ async def test_a_durable_bucket_needs_a_server_that_persists_every_write(
             ):
                 redis.execute_command(*command.split())
                 for bucket in ("stock", "accepted"):
-                    engine_client_of(node, bucket).backend.probe()
+                    engine_client_of(node, bucket).backend.ping()
                 with pytest.raises(RejectedError, match=problem) as raised:
                     await stock.put("book", 2)
                 assert raised.value.reason == "not_durable"
@@ -492,7 +492,7 @@ async def check_that_a_hung_shard_fails_fast(servers: list[Server]) -> None:
 
     def is_healthy() -> bool:
         with suppress(UnavailableError):
-            backend.probe()
+            backend.ping()
         return outcomes() == {"None"}
 
     await until(is_healthy)
@@ -532,7 +532,7 @@ async def test_buckets_follow_a_resharding_and_a_failover() -> None:
             offset = first.info()["master_repl_offset"]
             await until(lambda: replica.info()["slave_repl_offset"] >= offset)
             await check_that_a_hung_shard_fails_fast(servers)
-            engine_client_of(node).backend.probe()
+            engine_client_of(node).backend.ping()
             with pytest.raises(RejectedError, match="a failover can lose recent writes"):
                 await node.kv.bucket("stock", durable=True).put("book", 1)
             servers[0].stop()
@@ -633,7 +633,7 @@ async def test_a_move_with_an_unconfirmed_write_asks_to_be_repeated(
 
 async def test_doctor_reports_a_durable_bucket_until_it_has_been_moved(redis_url: str) -> None:
     async def unmoved() -> list[str]:
-        findings = await node.monitor.findings(probe=True, timeout=PATIENCE)
+        findings = await node.monitor.findings(test_network=True, timeout=PATIENCE)
         return [each.subject for each in findings if each.check == "unmoved_bucket"]
 
     async with opened({"backends": {"stock": private(redis_url)}}) as node:

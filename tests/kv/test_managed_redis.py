@@ -76,9 +76,9 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 
 @pytest.fixture
-def no_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the operations recover without the monitor's help."""
-    monkeypatch.setattr("microos._cluster.engines.PROBE_INTERVAL", 100 * PATIENCE)
+    monkeypatch.setattr("microos._cluster.engines.PING_INTERVAL", 100 * PATIENCE)
 
 
 @dataclass
@@ -129,7 +129,7 @@ async def until_it_returns(expected: object, read: Callable[[], Awaitable[object
             await trio.sleep(0.01)
 
 
-@pytest.mark.usefixtures("no_probes")
+@pytest.mark.usefixtures("no_pings")
 @pytest.mark.parametrize("name", ["redis", "valkey"])
 async def test_a_planned_failover_loses_nothing_and_serves_nothing_stale(
     name: str, certificates: Certificates, dns: dict[str, str]
@@ -161,7 +161,7 @@ async def test_a_planned_failover_loses_nothing_and_serves_nothing_stale(
             assert await prices.get("book") == 2
 
 
-@pytest.mark.usefixtures("no_probes")
+@pytest.mark.usefixtures("no_pings")
 @pytest.mark.parametrize("fault", ["crash", "silence"])
 async def test_an_unplanned_failover_never_repeats_a_write(
     fault: str, certificates: Certificates, dns: dict[str, str], monkeypatch: pytest.MonkeyPatch
@@ -188,7 +188,7 @@ async def test_an_unplanned_failover_never_repeats_a_write(
 async def test_a_reader_leaves_a_replaced_primary_that_still_responds(
     certificates: Certificates, dns: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._cluster.engines.PROBE_INTERVAL", 0.05)
+    monkeypatch.setattr("microos._cluster.engines.PING_INTERVAL", 0.05)
     with running_pair("redis", certificates) as (old, new):
         new.admin.replicaof("NO", "ONE")
         async with opened({"backend": old.app_url}) as node:
@@ -210,7 +210,7 @@ def test_connections_survive_a_dns_outage_and_fail_over_together(
         pool.release(connection)
 
     del dns[HOST]
-    backend.probe()
+    backend.ping()
     assert backend.execute([b"k"]) == [None]
 
     single.admin.replicaof("127.0.0.1", free_port())
@@ -259,7 +259,7 @@ def running_in_background(instance: Instance, *command: object) -> Iterator[None
             connection.read_response()
 
 
-@pytest.mark.usefixtures("no_probes")
+@pytest.mark.usefixtures("no_pings")
 async def test_a_server_that_cannot_serve_for_a_while_is_unavailable(single: Instance) -> None:
     admin = single.admin
     async with opened({"backend": single.app_url}) as node:
@@ -319,7 +319,7 @@ def test_a_cluster_node_with_too_many_clients_does_not_blame_the_url() -> None:
         backend = open_bucket_backend("kv.backend", server.url, SETTINGS)
 
         with pytest.raises(UnavailableError):  # A SettingsError would stop a restarting member.
-            backend.probe()
+            backend.ping()
         backend.close()
 
 
@@ -403,7 +403,7 @@ def test_a_cluster_node_with_a_useless_slot_map_is_not_asked_forever(
     state: str, redis_cluster_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backend: Any = open_bucket_backend("kv.backend", redis_cluster_url, SETTINGS)
-    backend.probe()
+    backend.ping()
     seed = backend._source
     ask = backend._ask
     outdated = ask(seed, "CLUSTER", "SLOTS")
@@ -415,7 +415,7 @@ def test_a_cluster_node_with_a_useless_slot_map_is_not_asked_forever(
         return ask(address, *command)
 
     monkeypatch.setattr(backend, "_ask", ask_with_an_outdated_seed)
-    eventually(lambda: backend.probe() is None, "another node has described the cluster")
+    eventually(lambda: backend.ping() is None, "another node has described the cluster")
 
     assert backend.execute([b"absent:%d" % number for number in range(20)]) == [None] * 20
     backend.close()

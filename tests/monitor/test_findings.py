@@ -17,7 +17,7 @@ import microos
 from microos._base.codec import encode
 from microos._base.types import Address
 from microos._cluster.membership.ring_membership import RingAdvert
-from microos._net.path_probe import TcpProbe
+from microos._net.reachability import TcpResult
 from microos.event._delegated import GroupInfo
 from microos.kv._durable import DurableUsage
 from microos.log._recent import LogLine, recent
@@ -55,7 +55,7 @@ HEALTHY = ClusterSnapshot(
     services=(ServiceHealth("shop", "passing", 3, 0, 0),),
     groups=(GroupInfo("mailer", ("order.*",), ("a",), 10, 0),),
     reachability=dict.fromkeys("abcd", ReachabilityReport()),
-    probed=frozenset("abcd"),
+    asked_to_test=frozenset("abcd"),
     time=NOW,
 )
 
@@ -291,7 +291,9 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         async def problems() -> list[str]:
-            return [found.problem for found in await cluster[leader].monitor.findings(probe=True)]
+            return [
+                found.problem for found in await cluster[leader].monitor.findings(test_network=True)
+            ]
 
         await cluster.ready()
         for number, node in enumerate(cluster.nodes):
@@ -342,7 +344,7 @@ def test_doctor_reports_a_loss_of_application_data_in_memory(
     size: int, ending: str, data: str, is_lost: bool
 ) -> None:
     async def losses(cluster: Cluster) -> list[Finding]:
-        found = await cluster[size - 1].monitor.findings(probe=True)
+        found = await cluster[size - 1].monitor.findings(test_network=True)
         return [finding for finding in found if finding.check == "data_loss"]
 
     async def scenario(cluster: Cluster) -> None:
@@ -486,7 +488,7 @@ def test_a_recurring_outage_is_dated_anew() -> None:
 
 
 def test_the_closed_port_of_a_crashed_process_is_not_blamed_on_a_firewall() -> None:
-    path = PathResult("d", Address("host-d", 1), TcpProbe("refused"))
+    path = PathResult("d", Address("host-d", 1), TcpResult("refused"))
     reports = {**HEALTHY.reachability, "a": ReachabilityReport((path,))}
     blocked = replace(HEALTHY, reachability=reports)
     crashed = replace(
@@ -508,12 +510,12 @@ def test_only_an_observer_that_may_vote_is_expected_to_replace_a_voter(may_hold_
 
 
 @pytest.mark.sim
-def test_a_node_that_was_dead_during_the_probe_is_not_reported_as_untested() -> None:
+def test_a_node_that_was_dead_during_the_reachability_test_is_not_reported_as_untested() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         cluster.crash(2)
         await cluster.sleep(10.0)
-        await cluster[0].monitor.findings(probe=True)
+        await cluster[0].monitor.findings(test_network=True)
         cluster.restart(2)
         await cluster.ready()
         await cluster.sleep(2.0)

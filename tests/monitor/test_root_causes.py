@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from microos._base.types import Address
-from microos._net.path_probe import TcpProbe
+from microos._net.reachability import TcpResult
 from microos.monitor._evaluator import diagnose
 from microos.monitor._inventory import Outage
 from microos.monitor._reachability import PathResult, ReachabilityReport
@@ -25,7 +25,7 @@ def checks(snapshot: ClusterSnapshot) -> list[str]:
 
 
 def killed(*names: str, outcome: Any = "refused", missing: tuple[str, ...] = ()) -> ClusterSnapshot:
-    paths = tuple(PathResult(n, Address("10.0.0.9", 1), TcpProbe(outcome)) for n in names)
+    paths = tuple(PathResult(n, Address("10.0.0.9", 1), TcpResult(outcome)) for n in names)
     reports = {name: ReachabilityReport(paths, missing) for name in "abcd" if name not in names}
     seen = replace(HEALTHY, reachability=reports)
     for name in names:

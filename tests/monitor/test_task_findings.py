@@ -21,7 +21,7 @@ pytestmark = pytest.mark.sim
 
 async def found(node: Node) -> list[str]:
     """Return the findings, except for those about the simulated machines, whose clocks differ."""
-    findings = await node.monitor.findings(probe=True)
+    findings = await node.monitor.findings(test_network=True)
     return [f"{each.check} {each.subject}".strip() for each in findings if each.kind != "node"]
 
 
@@ -169,7 +169,7 @@ def test_a_policy_hides_no_backlog_and_a_schedule_that_it_denies_is_reported() -
 
         problems = {
             each.check: each.problem
-            for each in await node.monitor._evaluator.findings(1, probe=True)
+            for each in await node.monitor._evaluator.findings(1, test_network=True)
         }
 
         assert "mailer.send" in problems["task_backlog"]

@@ -16,7 +16,7 @@ from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
 from microos._net.diagnostics import DuplicateNodeId
-from microos._net.handshake import Bye, Hello, LinkProbe, UseLink, link_frame
+from microos._net.handshake import Bye, Hello, LinkKeepalive, UseLink, link_frame
 from microos._net.links import HANDSHAKE_TIMEOUT
 from microos._net.network import ByteStream
 from microos._net.system import SystemNetwork
@@ -75,7 +75,7 @@ async def assert_alive(sim: Simulation, node: Node) -> None:
         (b"MO\x7f\x00" + PREFACE[4:], "malformed"),
         (PREFACE + b"\xff" * limits.FRAME_HEADER, "malformed"),
         (PREFACE + link_frame(UseLink()), "malformed"),
-        (PREFACE + link_frame(LinkProbe(1)), "malformed"),
+        (PREFACE + link_frame(LinkKeepalive(1)), "malformed"),
         (PREFACE + wire.pack_frame(Channel.RAFT, b"vote"), "malformed"),
         (PREFACE + wire.pack_frame(Channel.LINK, b"\xc1"), "malformed"),
         (PREFACE + link_frame(hello())[:-1] + b"?", "malformed"),
@@ -228,14 +228,14 @@ async def test_foreign_source_is_reported_once_a_minute(
     assert len(node.foreign) == 2
 
 
-async def test_responses_to_unread_probes_are_limited(
+async def test_responses_to_unread_keepalives_are_limited(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)
 
     stream = await linked_outsider(sim, node)
     for number in range(100):
-        await stream.send_all(link_frame(LinkProbe(number)) * 200)
+        await stream.send_all(link_frame(LinkKeepalive(number)) * 200)
     await trio.sleep(1.0)
 
     [link] = node.open_links
@@ -266,7 +266,7 @@ def _frames() -> st.SearchStrategy[bytes]:
     messages = st.one_of(
         st.builds(hello, st.sampled_from(["s", "t", "a"]), st.integers(1, 3)),
         st.just(UseLink()),
-        st.builds(LinkProbe, st.integers(-9, 9)),
+        st.builds(LinkKeepalive, st.integers(-9, 9)),
         st.just(Bye("leave")),
     ).map(link_frame)
     frames = st.builds(wire.pack_frame, st.sampled_from(list(Channel)), st.binary(min_size=1))

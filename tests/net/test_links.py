@@ -433,7 +433,7 @@ async def test_link_survives_a_pause_of_the_local_process(
 ) -> None:
     a, b = await _pair(sim)
     sim.cut(a, b)
-    await trio.sleep(11.0)  # The probe has been sent.
+    await trio.sleep(11.0)  # The keepalive has been sent.
     sim.heal()
 
     autojump_clock.jump(30.0)

@@ -14,15 +14,15 @@ from microos._net.handshake import (
     Bye,
     HandshakeConnection,
     Hello,
+    LinkKeepalive,
     LinkMessage,
-    LinkProbe,
     ResumeRequest,
     ResumeResponse,
     UseLink,
     decode_link_message,
     link_frame,
 )
-from microos._net.link import SUSPECT_PROBE_WAIT
+from microos._net.link import SUSPECT_KEEPALIVE_WAIT
 from microos._net.wire import Channel
 from tests.net.nodes import Node, Simulation, until
 
@@ -127,7 +127,7 @@ async def test_smaller_boot_id_keeps_its_own_connection(
 
     node.links.send(peer.hello.node_id, Channel.RAFT, b"over ours")
 
-    assert await received(accepted) == [b"a reason to dial", LinkProbe(0), b"over ours"]
+    assert await received(accepted) == [b"a reason to dial", LinkKeepalive(0), b"over ours"]
     assert await received(dialled) == []
 
 
@@ -155,7 +155,7 @@ async def test_link_lost_by_the_other_side_before_its_first_frame_is_reported(
     peer = ScriptedPeer(sim, 7)
     await peer.accept(node)
     await peer.dial(node)
-    await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
+    await trio.sleep(SUSPECT_KEEPALIVE_WAIT + 0.1)
 
     assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp, LinkLost]
     assert node.connections == 0

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.types import NodeId
 from microos._net.handshake import HandshakeConnection, ResumeRequest
-from microos._net.resumption import OFFSET_SIZE, PROBE_WAIT, ConnectionWatchdog, ReplayBuffer
+from microos._net.resumption import KEEPALIVE_WAIT, OFFSET_SIZE, ConnectionWatchdog, ReplayBuffer
 from microos._net.wire import Channel
 from tests.log_events import is_logged
 from tests.net.nodes import Node, Simulation, until
@@ -84,7 +84,7 @@ async def test_a_replacement_that_is_dropped_before_its_commit_arrives_is_replac
     sim.network.drop_connections("a", "b", acknowledged=True)
     a.send(b, b"first")
     b.send(a, b"second")
-    await trio.sleep(PROBE_WAIT)
+    await trio.sleep(KEEPALIVE_WAIT)
 
     assert (b.bodies, a.bodies) == ([b"first"], [b"second"])
     assert (a.count("replaced"), b.count("replaced")) == (lost_commits + 1, 1)

@@ -155,11 +155,11 @@ class Deployment:
         host.kill_processes()
 
     def is_live(self, daemon: Host) -> bool:
-        """Return whether a daemon's liveness probe passes."""
+        """Return whether a daemon's liveness endpoint passes."""
         url = f"http://127.0.0.1:{HTTP_PORT}/health/live"
         code = f"import urllib.request; urllib.request.urlopen({url!r})"
-        probe = daemon.spawn("probe", sys.executable, "-c", code, environment={"no_proxy": "*"})
-        return probe.wait(TIMEOUT) == 0
+        request = daemon.spawn("request", sys.executable, "-c", code, environment={"no_proxy": "*"})
+        return request.wait(TIMEOUT) == 0
 
     def check_unreachable(self, server: App, cause: str) -> None:
         """Call a server, and check that doctor names the pair, the address and the cause."""

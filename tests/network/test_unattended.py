@@ -123,8 +123,8 @@ class Machine:
 
         eventually(is_ready, f"{self.host.name} is ready", timeout=4 * RECOVERY_MAX)
 
-    def passes(self, probe: str) -> bool:
-        return bool(fetch(self.host, f"http://127.0.0.1:8000/microos/health/{probe}"))
+    def passes(self, endpoint: str) -> bool:
+        return bool(fetch(self.host, f"http://127.0.0.1:8000/microos/health/{endpoint}"))
 
 
 def fetch(host: Host, url: str) -> str:
@@ -201,7 +201,7 @@ def test_three_machines_run_unattended(lan: Lan) -> None:
 
     with customers.recovering_from("a failing disk"):
         second.write("fail-always")
-        eventually(lambda: not second.passes("serving"), "its probe fails")
+        eventually(lambda: not second.passes("serving"), "its health endpoint fails")
     second.host.run(f"rm {second.host.disk}/fail-always")
     second.wait_ready()
 
@@ -211,10 +211,10 @@ def test_three_machines_run_unattended(lan: Lan) -> None:
         lan.bridge.dropping(f"{among_machines} ip daddr {third.host.ip}"),
     ):
         with customers.recovering_from("a partition"):
-            eventually(lambda: not third.passes("serving"), "its probe fails")
+            eventually(lambda: not third.passes("serving"), "its health endpoint fails")
         alerts = count_alerts(lan)
         with lan.bridge.dropping(among_machines):
-            eventually(lambda: count_alerts(lan) > alerts, "every machine's probe fails")
+            eventually(lambda: count_alerts(lan) > alerts, "every machine's health endpoint fails")
             assert fetch(balancer, "http://127.0.0.1/docs"), "the load balancer must fail open"
     with customers.recovering_from("the end of a quorum outage"):
         pass

@@ -41,11 +41,11 @@ def measure(body: bytes) -> int:
 
 
 @pytest.mark.parametrize("how", ["gil", "sigstop"])
-def test_calls_in_flight_survive_a_dead_verdict_and_missed_probes(
+def test_calls_in_flight_survive_a_dead_verdict_and_missed_keepalives(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resumption, "IDLE_BEFORE_PROBE", 0.2)
-    monkeypatch.setattr(resumption, "PROBE_WAIT", 0.5)
+    monkeypatch.setattr(resumption, "IDLE_BEFORE_KEEPALIVE", 0.2)
+    monkeypatch.setattr(resumption, "KEEPALIVE_WAIT", 0.5)
     with blocking.open(settings=microos.Settings.local()) as node, ThreadPoolExecutor() as pool:
         command = [sys.executable, "-m", __name__, node.address]
         with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as child:
@@ -64,7 +64,7 @@ def test_calls_in_flight_survive_a_dead_verdict_and_missed_probes(
                 upload = pool.submit(lambda: node.call(measure, body, timeout=TIMEOUT))
 
                 eventually(lambda: not node.discovery.instances("solver"), "gossip's verdict")
-                time.sleep(4 * resumption.PROBE_WAIT)
+                time.sleep(4 * resumption.KEEPALIVE_WAIT)
                 child.send_signal(signal.SIGCONT)
                 child.stdin.write(b"x")
 

@@ -1,4 +1,4 @@
-"""Every kind of host reacts to what happens to its node, and its probes describe the machine."""
+"""Every kind of host reacts to its node's fate, and its health endpoints describe the machine."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ class Site(Machine):
 
     @contextmanager
     def holding_back_a_start(self) -> Iterator[None]:
-        """Keep the next node in its lifespan hook, so that a probe can't miss its start."""
+        """Keep the next node in its lifespan hook, so that a request can't miss its start."""
         (self.path / "go").unlink(missing_ok=True)
         self.touch("slow-start")
         yield
@@ -166,7 +166,7 @@ class Site(Machine):
         for pid in pids:
             os.kill(pid, signal.SIGCONT)
 
-    def probe(self, name: str, timeout: float = TIMEOUT) -> tuple[int, str]:
+    def health(self, name: str, timeout: float = TIMEOUT) -> tuple[int, str]:
         response = self._send("GET", f"{self._prefix}/health/{name}", {}, timeout)
         return (0, "") if response is None else (response.status_code, response.json()["reason"])
 
@@ -177,10 +177,10 @@ class Site(Machine):
 
     def wait_ready(self, workers: int) -> None:
         def is_ready() -> bool:
-            # The probe knows nothing of a worker whose node hasn't registered yet.
+            # The endpoint knows nothing of a worker whose node hasn't registered yet.
             pids = self.pids()
             registered = {each.pid for each in live_workers(self.path / "data")}
-            return len(pids) == workers and pids <= registered and self.probe("ready") == (200, "")
+            return len(pids) == workers and pids <= registered and self.health("ready") == (200, "")
 
         eventually(is_ready, f"{workers} workers are ready", timeout=3 * TIMEOUT)
 
@@ -219,9 +219,9 @@ def test_a_site_recovers_from_disk_errors_and_from_the_end_of_its_node(
 
     site.touch("fail-always")
     assert not site.visit()
-    for probe in ("ready", "serving") * 4:  # Whichever worker responds, it knows.
-        eventually(lambda: site.probe(probe) == (503, "the node's disk is failing"), probe)  # noqa: B023
-    assert site.probe("live") == (200, "")
+    for endpoint in ("ready", "serving") * 4:  # Whichever worker responds, it knows.
+        eventually(lambda: site.health(endpoint) == (503, "the node's disk is failing"), endpoint)  # noqa: B023
+    assert site.health("live") == (200, "")
     assert "disk_failed" in json.dumps(site.call("doctor"))
     (site.path / "fail-always").unlink()
     site.wait_ready(2)
@@ -232,7 +232,7 @@ def test_a_site_recovers_from_disk_errors_and_from_the_end_of_its_node(
         site.visit()
         eventually(lambda: "node.failed" in site.log, "the crash is reported")
         # A WSGI worker doesn't respond while it is opening its node, so try the other one.
-        eventually(lambda: site.probe("ready", timeout=2.0)[0] == 503, "the machine isn't ready")
+        eventually(lambda: site.health("ready", timeout=2.0)[0] == 503, "the machine isn't ready")
     site.wait_ready(2)
     assert eventually(site.visit, "the site works again") > 4
 
@@ -247,7 +247,7 @@ def test_a_worker_that_is_replaced_on_a_failing_disk_does_not_stop_the_server(si
     os.kill(site.holder(), signal.SIGKILL)
     eventually(lambda: site.pids() - old, "a new worker starts")
     workers = site.pids()
-    assert site.probe("ready")[0] == 503
+    assert site.health("ready")[0] == 503
     eventually(lambda: "node.takeover_failed" in site.log, "the takeover fails")
 
     (site.path / "fail-always").unlink()
@@ -326,25 +326,25 @@ def test_the_only_worker_is_replaced_while_it_finishes_a_task(site: Site, cause:
     eventually(lambda: len(site.pids()) == 2, "a new worker starts")
     visits = [eventually(site.visit, "the site works") for _ in range(3)]
     assert visits == sorted(set(visits))
-    assert site.probe("serving") == (200, "")
+    assert site.health("serving") == (200, "")
     assert is_running(old)
     site.touch("go")
     eventually(lambda: not is_running(old), "the old worker exits")
     site.wait_ready(1)
 
 
-def test_the_probes_of_microos_run_describe_all_workers(site: Site) -> None:
+def test_the_health_endpoints_of_microos_run_describe_all_workers(site: Site) -> None:
     with site.holding_back_a_start():
         site.open("microos run", "--workers 2")
 
-        eventually(lambda: site.probe("serving") == (200, ""), "one worker serves")
-        assert site.probe("ready")[0] == 503
+        eventually(lambda: site.health("serving") == (200, ""), "one worker serves")
+        assert site.health("ready")[0] == 503
     site.wait_ready(2)
 
     for pid in site.pids():
         with site.holding_back_a_start():
             os.kill(pid, signal.SIGKILL)
-            eventually(lambda: site.probe("ready")[0] == 503, "the others report it")
+            eventually(lambda: site.health("ready")[0] == 503, "the others report it")
         site.wait_ready(2)
 
 

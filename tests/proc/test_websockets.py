@@ -30,8 +30,8 @@ def folder(tmp_path: Path) -> Iterator[Folder]:
 
 
 def wait_ready(folder: Folder, port: str) -> None:
-    probe = f"curl --fail localhost:{port}/microos/health/ready"
-    eventually(lambda: folder.run(probe), "the workers are ready")
+    command = f"curl --fail localhost:{port}/microos/health/ready"
+    eventually(lambda: folder.run(command), "the workers are ready")
 
 
 def next_event(lines: Iterator[str]) -> dict[str, str]:

@@ -257,8 +257,8 @@ class Machine:
         return workers
 
     def _is_listening(self) -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self.port)) == 0
+        with socket.socket() as sock:
+            return sock.connect_ex(("127.0.0.1", self.port)) == 0
 
     def request(self, method: str, path: str, body: object = None) -> Any:
         url = f"http://127.0.0.1:{self.port}{path}"
@@ -601,7 +601,7 @@ def test_only_the_exit_of_a_worker_of_this_very_directory_frees_its_locks(machin
             # The member has cleaned up once the registration of an earlier node is gone.
             workers = machine.path / directory / "workers"
             eventually(lambda: len([*workers.glob(f"{os.getpid()}-*")]) == 1, "it has cleaned up")
-            node.config.set("probe", 1)
+            node.config.set("marker", 1)
             return node.sync.owner("ledger") is not None
 
     worker = start_locking(machine, "close")

@@ -447,7 +447,7 @@ def test_an_acknowledgement_beyond_the_leaders_log_is_ignored() -> None:
     assert follower(raft, "b").match == 0
 
 
-def test_a_duplicate_probe_response_does_not_move_next_below_match() -> None:
+def test_a_duplicate_backtracking_response_does_not_move_next_below_match() -> None:
     """etcd-io/raft#149."""
     raft = lead("abc", 1, 1, 1, 1)
     rejection = AppendResponse(raft.term, Index(4), True, Index(1), Term(1))
@@ -491,17 +491,17 @@ def test_proposals_of_one_turn_are_batched_into_one_message_per_follower() -> No
     assert len(sent) == 2
 
 
-def test_an_unreachable_follower_is_probed() -> None:
+def test_an_unreachable_follower_starts_backtracking() -> None:
     raft = lead("abc")
     acknowledge(raft, "b", 1)
     drain(raft)
 
     raft.receive(PeerUnreachable(node("b")), raft.id, 100.0)
 
-    assert follower(raft, "b").state is ProgressState.PROBE
+    assert follower(raft, "b").state is ProgressState.BACKTRACK
 
 
-def test_a_commit_does_not_delay_the_probe_of_a_follower_whose_link_was_broken() -> None:
+def test_a_commit_does_not_delay_the_backtracking_of_a_follower_whose_link_was_broken() -> None:
     network = Network("abcde")
     leader = network.elect("a")
     others = [network[name] for name in "bde"]
@@ -620,7 +620,7 @@ def test_a_new_commit_index_alone_is_neither_written_nor_acknowledged() -> None:
     raft.receive(append, node("b"), 100.0)
     first = raft.take()
     raft.receive(append, node("b"), 100.0)
-    repeated = raft.take()  # The leader may have sent it as a probe.
+    repeated = raft.take()  # The leader may have sent it while backtracking.
 
     assert (first.persist, first.messages, raft.commit) == (None, [], 1)
     assert repeated.messages == [("b", AppendResponse(Term(1), Index(1)))]
@@ -762,7 +762,7 @@ def test_a_failed_snapshot_transfer_is_retried() -> None:
     assert [type(m) for to, m in raft.take().messages if to == "c"] == [InstallSnapshot]
 
     raft.receive(SnapshotSent(node("c"), False), raft.id, 100.0)
-    assert follower(raft, "c").state is ProgressState.PROBE
+    assert follower(raft, "c").state is ProgressState.BACKTRACK
     raft.receive(HeartbeatResponse(raft.term, 0), node("c"), 100.0)
 
     assert [type(m) for to, m in raft.take().messages if to == "c"] == [InstallSnapshot]

@@ -45,7 +45,7 @@ class ReorderedResponses(RuleBasedStateMachine):
         index = min(index, self.last)
         if self.progress.acknowledge(Index(index)):
             assert not self.progress.paused
-        if self.progress.state is ProgressState.PROBE:
+        if self.progress.state is ProgressState.BACKTRACK:
             self.progress.become_replicate()
         elif self.progress.state is ProgressState.REPLICATE:
             self.progress.window.free(Index(index))
@@ -53,8 +53,8 @@ class ReorderedResponses(RuleBasedStateMachine):
     @rule(rejected=st.integers(0, 12), hint=st.integers(0, 12))
     def reject(self, rejected: int, hint: int) -> None:
         found = self.progress
-        before, is_probe = found.next, found.state is ProgressState.PROBE
-        lacks_match = is_probe and rejected == found.match == found.next - 1
+        before, is_backtracking = found.next, found.state is ProgressState.BACKTRACK
+        lacks_match = is_backtracking and rejected == found.match == found.next - 1
         found.reject(Index(rejected), Index(hint))
         assert found.next <= before
         assert found.match == (0 if lacks_match else self.match)
@@ -63,17 +63,17 @@ class ReorderedResponses(RuleBasedStateMachine):
     @rule()
     def unreachable(self) -> None:
         if self.progress.state is ProgressState.REPLICATE:
-            self.progress.become_probe()
+            self.progress.start_backtracking()
 
     @rule(index=st.integers(1, 12))
     def snapshot(self, index: int) -> None:
-        if self.progress.state is ProgressState.PROBE and index <= self.last:
+        if self.progress.state is ProgressState.BACKTRACK and index <= self.last:
             self.progress.become_snapshot(Index(index))
 
     @rule()
     def snapshot_over(self) -> None:
         if self.progress.state is ProgressState.SNAPSHOT:
-            self.progress.become_probe()
+            self.progress.start_backtracking()
 
     @invariant()
     def progress_is_valid(self) -> None:
@@ -87,7 +87,7 @@ TestReorderedResponses = ReorderedResponses.TestCase
 TestReorderedResponses.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
 
 
-def test_a_probe_waits_for_its_response() -> None:
+def test_backtracking_waits_for_its_response() -> None:
     found = progress()
 
     found.sent(Index(5), 1, 10, Index(0))
@@ -114,7 +114,7 @@ def test_a_rejection_older_than_an_acknowledgement_is_ignored() -> None:
     assert found.state is ProgressState.REPLICATE
 
 
-def test_a_rejection_of_another_probe_is_ignored() -> None:
+def test_a_rejection_of_another_append_is_ignored() -> None:
     found = progress(5)
 
     assert not found.reject(Index(2), Index(0))
@@ -124,17 +124,17 @@ def test_a_rejection_of_another_probe_is_ignored() -> None:
 
 def test_a_follower_that_lacks_an_acknowledged_entry_gets_it_again() -> None:
     found = replicating(match=4)
-    found.become_probe()
+    found.start_backtracking()
 
     assert found.reject(Index(4), Index(2))
     assert (found.match, found.next) == (0, 3)
 
 
-def test_probing_continues_after_the_transferred_snapshot() -> None:
+def test_backtracking_continues_after_the_transferred_snapshot() -> None:
     found = progress(2)
     found.become_snapshot(Index(9))
 
     assert found.is_paused
-    found.become_probe()
+    found.start_backtracking()
 
     assert found.next == 10

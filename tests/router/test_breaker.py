@@ -61,7 +61,7 @@ class Service:
         return self.circuits.states()[f"n{number}"]
 
     def half_open(self, number: int = 0) -> CircuitPermit:
-        """Open a circuit, let it cool down, and return its first probe."""
+        """Open a circuit, let it cool down, and return its first trial call."""
         self.fail(self.settings.consecutive, number)
         self.now += self.settings.cooldown
         return self.begin(number)
@@ -148,12 +148,12 @@ def test_calls_in_the_previous_half_of_the_window_count() -> None:
     assert service.state() == CircuitState.OPEN
 
 
-@pytest.mark.parametrize("probes", [1, 3])
-def test_a_half_open_circuit_lets_exactly_its_probes_through(probes: int) -> None:
-    service = Service(settings=Breaker(probes=probes))
+@pytest.mark.parametrize("trial_calls", [1, 3])
+def test_a_half_open_circuit_lets_exactly_its_trial_calls_through(trial_calls: int) -> None:
+    service = Service(settings=Breaker(trial_calls=trial_calls))
     service.half_open()
 
-    for _ in range(probes - 1):
+    for _ in range(trial_calls - 1):
         assert service.usable() == ["n0"]
         service.begin()
 
@@ -162,12 +162,12 @@ def test_a_half_open_circuit_lets_exactly_its_probes_through(probes: int) -> Non
     assert 0.0 < service.circuits.retry_after(service.nodes, service.now) <= 0.1
 
 
-def test_a_probe_without_a_result_is_replaced() -> None:
+def test_a_trial_call_without_a_result_is_replaced() -> None:
     service = Service()
-    probe = service.half_open()
+    trial = service.half_open()
 
-    probe.dropped()
-    probe.dropped()
+    trial.dropped()
+    trial.dropped()
 
     assert service.usable() == ["n0"]
     service.begin()
@@ -197,7 +197,7 @@ def test_three_successes_close_a_circuit_and_begin_a_slow_start() -> None:
     ]
 
 
-def test_each_failed_probe_doubles_the_cooldown_up_to_30_seconds() -> None:
+def test_each_failed_trial_call_doubles_the_cooldown_up_to_30_seconds() -> None:
     service = Service()
     service.fail(5)
     waits = [service.diagnostics[-1].wait]
@@ -236,7 +236,7 @@ def test_the_cooldown_has_a_jitter_of_50_percent() -> None:
 def test_results_of_calls_sent_before_a_state_change_are_ignored() -> None:
     service = Service()
     early = [service.begin() for _ in range(10)]
-    probe = service.half_open()
+    trial = service.half_open()
 
     for permit in early[:5]:
         permit.failed(service.now)
@@ -244,7 +244,7 @@ def test_results_of_calls_sent_before_a_state_change_are_ignored() -> None:
         permit.succeeded(service.now)
 
     assert service.state() == CircuitState.HALF_OPEN
-    probe.succeeded(service.now)
+    trial.succeeded(service.now)
     service.succeed(1)
     assert service.state() == CircuitState.HALF_OPEN
 
@@ -316,7 +316,7 @@ def test_if_all_are_open_no_instance_is_usable_until_the_first_cooldown_ends() -
     assert service.usable() == []
 
 
-def test_in_panic_mode_half_open_circuits_are_limited_to_their_probes() -> None:
+def test_in_panic_mode_half_open_circuits_are_limited_to_their_trial_calls() -> None:
     service = Service(4)
     service.half_open(0)
     service.fail(5, 1)
@@ -362,10 +362,10 @@ STEP = st.tuples(
     st.integers(0, 1000),
 )
 def test_the_rules_hold_in_random_schedules(
-    steps: list[tuple[int, str, float]], probes: int, consecutive: int, eject: float, seed: int
+    steps: list[tuple[int, str, float]], trial_calls: int, consecutive: int, eject: float, seed: int
 ) -> None:
     service = Service(
-        4, Breaker(probes=probes, consecutive=consecutive, minimum=4, eject_max=eject)
+        4, Breaker(trial_calls=trial_calls, consecutive=consecutive, minimum=4, eject_max=eject)
     )
     service.circuits.random = random.Random(seed)
     in_flight: list[tuple[int, CircuitPermit]] = []

@@ -937,7 +937,7 @@ async def test_a_call_cancelled_at_its_deadline_makes_the_instance_suspect(
     assert sum(instance.suspect for instance in router.statistics().instances) == 1
 
 
-async def test_a_cancelled_probe_is_replaced(autojump_clock: MockClock) -> None:
+async def test_a_cancelled_trial_call_is_replaced(autojump_clock: MockClock) -> None:
     kernel = FakeKernel(range(1, 2))
     kernel.default = raises(connection_refused)
     router = router_on(kernel, policy=Policy(retry=None))

@@ -21,7 +21,7 @@ from microos.router import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
         (Breaker, "cooldown", (0.0, 30.1, math.nan)),
         (Breaker, "minimum", (0, 2.5)),
         (Breaker, "consecutive", (0, -1)),
-        (Breaker, "probes", (0, False)),
+        (Breaker, "trial_calls", (0, False)),
         (Breaker, "eject_max", (-0.1, 1.1, math.nan)),
     ],
 )
@@ -37,7 +37,7 @@ def test_an_error_names_the_field_with_the_invalid_value(
 def test_the_limits_of_the_ranges_are_valid() -> None:
     assert Retry(attempts=1, budget=0.0).attempts == 1
     assert Retry(attempts=100, budget=1).budget == 1
-    assert Breaker(failure_ratio=1, cooldown=30.0, eject_max=0.0, probes=1).cooldown == 30.0
+    assert Breaker(failure_ratio=1, cooldown=30.0, eject_max=0.0, trial_calls=1).cooldown == 30.0
 
 
 @pytest.mark.parametrize(

@@ -129,7 +129,7 @@ async def test_the_breaker_may_be_replaced_during_a_call(autojump_clock: MockClo
     async with trio.open_nursery() as nursery:
         nursery.start_soon(router._routing.call, BUY, ("hat",))
         await trio.sleep(0.005)
-        router.apply("*", Policy(breaker=Breaker(probes=2)))
+        router.apply("*", Policy(breaker=Breaker(trial_calls=2)))
 
     router._routing.check()
 

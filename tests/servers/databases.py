@@ -58,9 +58,9 @@ class Server:
         """Start the server, and wait until clients can connect."""
         with self._log.open("ab") as log:
             self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
-        eventually(self._probe, f"{self.url} accepts connections", timeout=TIMEOUT)
+        eventually(self._accepts_connections, f"{self.url} accepts connections", timeout=TIMEOUT)
 
-    def _probe(self) -> bool:
+    def _accepts_connections(self) -> bool:
         if self.process.poll() is not None:
             log = self._log.read_text(errors="replace")
             raise AssertionError(f"{self.url} has exited: {log[-4000:]}")

@@ -364,7 +364,7 @@ CANARIES = (
     ),
     Canary(
         name="is-ready-without-its-replicas",
-        breaks="The readiness probe passes while the node is still filling its replicas.",
+        breaks="The readiness endpoint passes while the node is still filling its replicas.",
         module="microos.kv._handover",
         text="if not all(map(anti_entropy.is_beyond_repair, unsynced)):",
         replacement="if False:",

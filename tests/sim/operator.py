@@ -4,8 +4,8 @@ The `Operator` restarts, moves, removes and adds nodes one at a time. Between st
 `microos doctor --level critical` reports nothing, as the restart runbook recommends. No sequence
 of such steps may cost the cluster its Raft group, an acknowledged change or a stored value.
 
-A `Rollout` behaves like Kubernetes: it replaces every node and considers only the readiness probe.
-Its data can take minutes to transfer.
+A `Rollout` behaves like Kubernetes: it replaces every node and considers only the readiness
+endpoint. Its data can take minutes to transfer.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Operator:
             return False
         node = (staying[0] if touched.has_left else touched).node
         assert node is not None
-        findings = await node.monitor.findings(probe=True)
+        findings = await node.monitor.findings(test_network=True)
         return all(finding.level != "critical" for finding in findings)
 
     def _step(self, machine: Member) -> None:
@@ -129,7 +129,7 @@ class Operator:
 
 
 class Rollout(Operator):
-    """Replaces every node once, and proceeds as soon as the replacements pass their probe.
+    """Replaces every node once, and proceeds as soon as the replacements are ready.
 
     Args:
         ballast: How many large values to write first.

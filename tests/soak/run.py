@@ -118,12 +118,17 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         errors = [error for _, error in outcomes if error]
         journal.add(Sample(journal.now(), usage, latencies, errors, workers))
 
-    def repeat(probe: Callable[[], object], interval: float) -> None:
+    def repeat(measurement: Callable[[], object], interval: float) -> None:
         while not stopping.wait(interval):
             try:
-                probe()
-            except Exception as error:  # Faults break probes too. The verdict notices lasting gaps.
-                print(f"{journal.now():.0f} s: will retry {probe.__name__}: {error!r}", flush=True)
+                measurement()
+            except (
+                Exception
+            ) as error:  # Faults break measurements too. The verdict notices lasting gaps.
+                print(
+                    f"{journal.now():.0f} s: will retry {measurement.__name__}: {error!r}",
+                    flush=True,
+                )
 
     try:
         for member in shop.members:

@@ -224,7 +224,7 @@ def test_every_lease_resumes_soon_after_each_quorum_outage() -> None:
             await cluster.sleep(outage)
             cluster.heal()
             for number in (3, 4):
-                await cluster[number].config.set("probe", 1, timeout=30.0)
+                await cluster[number].config.set("marker", 1, timeout=30.0)
             await shop.expect_restarts(before)
 
     shop.cluster._run(scenario)  # type: ignore[arg-type]
@@ -249,7 +249,7 @@ def test_a_lost_leadership_is_given_back_only_after_its_thread_has_returned() ->
         cluster.partition([0], [1], [2])
         await cluster.sleep(14.0)
         cluster.heal()
-        await cluster[0].config.set("probe", 1, timeout=30.0)
+        await cluster[0].config.set("marker", 1, timeout=30.0)
 
         await cluster.sleep(2 * PROMPTLY)
         assert len(runs) == 1
@@ -290,7 +290,7 @@ def test_locks_and_cron_of_an_asyncio_application_resume_after_an_outage(outage:
         ends["quick"].set()
         await cluster.sleep(outage - 1.0)
         cluster.heal()
-        await node.config.set("probe", 1, timeout=30.0)
+        await node.config.set("marker", 1, timeout=30.0)
         before = len(ticks)
 
         await cluster.sleep(PROMPTLY)

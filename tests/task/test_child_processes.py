@@ -296,7 +296,9 @@ def test_a_child_that_cannot_start_costs_its_task_nothing(
         status = handle.status()
         assert "cannot start a child process: OSError: half deployed" in status.error
         assert status.crashes == 0
-        (finding,) = (each for each in node.monitor.findings(probe=True) if each.kind == "task")
+        (finding,) = (
+            each for each in node.monitor.findings(test_network=True) if each.kind == "task"
+        )
         assert (finding.check, finding.subject) == ("task_backlog", "jobs.leak")
         assert "couldn't start a child process" in finding.problem
         assert "tests.py" in handle.details().traceback
@@ -305,7 +307,9 @@ def test_a_child_that_cannot_start_costs_its_task_nothing(
         handle.reschedule()
         handle.result(timeout=PATIENCE)
         assert handle.status().attempts == 1
-        assert not [each for each in node.monitor.findings(probe=True) if each.kind == "task"]
+        assert not [
+            each for each in node.monitor.findings(test_network=True) if each.kind == "task"
+        ]
 
 
 def test_a_thread_that_overruns_is_reported_and_its_late_success_counts(

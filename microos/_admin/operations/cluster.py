@@ -46,7 +46,7 @@ class MemberStatus(Struct):
 class NodeStatus(NodeStatistics, frozen=True, kw_only=True):
     """A node's statistics, including those of its outgoing calls and its local KV store."""
 
-    readiness_probe: str
+    readiness: str
     calls: dict[str, int]
     endpoints: tuple[microos.router.EndpointStatistics, ...]
     store: dict[str, int]
@@ -124,7 +124,7 @@ async def status(node: Node) -> NodeStatus:
     """Show a node's readiness, Raft state and statistics.
 
     `ready` means that the node has joined the cluster and caught up with the Raft log.
-    `readiness_probe` is either "passing" or the reason why `/health/ready` fails, such as an
+    `readiness` is either "passing" or the reason why `/health/ready` fails, such as an
     unfinished data transfer.
 
     `voters_may_fail` is the number of additional voters that can fail before the cluster loses its
@@ -141,7 +141,7 @@ async def status(node: Node) -> NodeStatus:
     return project(
         NodeStatus,
         node.statistics(),
-        readiness_probe=features_of(node).health_reports.readiness().reason or "passing",
+        readiness=features_of(node).health_reports.readiness().reason or "passing",
         calls={name: sum(getattr(each, name) for each in endpoints) for name in counters},
         endpoints=endpoints,
         store=store,
@@ -177,7 +177,9 @@ async def doctor(
         microos doctor
         microos doctor --level critical --json
     """
-    found = await node.monitor.findings(probe=True, timeout=min(caller.timeout / 4.5, DOCTOR_WAIT))
+    found = await node.monitor.findings(
+        test_network=True, timeout=min(caller.timeout / 4.5, DOCTOR_WAIT)
+    )
     return [each for each in found if LEVELS.index(each.level) <= LEVELS.index(level)]
 
 

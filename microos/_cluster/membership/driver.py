@@ -66,7 +66,7 @@ CREDENTIAL_INTERVAL = 1.0
 """The minimum number of seconds between reads of the user credential that datagrams can cause."""
 
 ECHO_PREFIX = b"\xc1echo"
-"""Starts the payload of a UDP probe. No MessagePack value starts with this byte."""
+"""Starts the payload of a UDP echo. No MessagePack value starts with this byte."""
 
 MANY_MEMBERS = 500
 CHANGE_INTERVAL = 0.25
@@ -119,7 +119,7 @@ class GossipDriver:
         self._on_change.append(callback)
 
     def on_echo(self, callback: Callable[[bytes, Address], None]) -> None:
-        """Call `callback` with the payload and the source of each UDP probe."""
+        """Call `callback` with the payload and the source of each UDP echo."""
         self._on_echo.append(callback)
 
     def queues(self) -> tuple[QueueStatistics, ...]:
@@ -285,7 +285,7 @@ class GossipDriver:
         for dial in effects.dials:
             self._nursery.start_soon(self._dial, dial)
         for node_id in effects.overdue:
-            self.links.probe(node_id)
+            self.links.check_alive(node_id)
         for diagnostic in effects.diagnostics:
             self.on_diagnostic(diagnostic)
 

@@ -21,7 +21,7 @@ from microos._base.types import Address, NodeId, registered_id
 from microos._cluster.admission.credentials import FILE, REJECTIONS
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.parts import GroupParts
-from microos._cluster.consensus.quorum_probe import QuorumProbe
+from microos._cluster.consensus.quorum_check import QuorumCheck
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.membership.health import health_of
 from microos._cluster.membership.roster import (
@@ -68,7 +68,7 @@ class UntrustedClient:
         keys: RegisteredKeys,
         log: ReplicatedLog,
         seeds: SeedResolver,
-        probe: QuorumProbe,
+        quorum_check: QuorumCheck,
     ) -> None:
         self._local = local = parts.local
         self._clock = local.runtime.clock
@@ -77,7 +77,7 @@ class UntrustedClient:
         self._keys = keys
         self._log = log
         self._seeds = seeds
-        self._probe = probe
+        self._quorum_check = quorum_check
         self._table: dict[NodeId, tuple[int, GossipMember]] = {}
         self._source: NodeId | None = None
         self._changed = trio.Event()
@@ -121,7 +121,7 @@ class UntrustedClient:
     async def leave(self) -> None:
         """Announce this client's departure, unless the cluster is unreachable."""
         self._has_left = True
-        with suppress(MicroosError), self._probe.until_cluster_gone():
+        with suppress(MicroosError), self._quorum_check.until_cluster_gone():
             await self._announce()
 
     async def _announce(self) -> None:

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 import trio
 
 from microos._base.scopes import CancelScopes
-from microos._cluster.consensus.quorum_probe import QuorumProbe
+from microos._cluster.consensus.quorum_check import QuorumCheck
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._cluster.runtime import Runtime
 from microos._telemetry.log_record import log_event
@@ -57,11 +57,11 @@ class ShutdownPhase:
 class LeaseTracker:
     """Tracks the application code that runs under a lease on this node."""
 
-    def __init__(self, runtime: Runtime, settings: Settings, probe: QuorumProbe) -> None:
+    def __init__(self, runtime: Runtime, settings: Settings, quorum_check: QuorumCheck) -> None:
         self._clock = runtime.clock
         self._observe = runtime.observe
         self._settings = settings
-        self._probe = probe
+        self._quorum_check = quorum_check
         self.stopping = ShutdownPhase()
         self.closed = ShutdownPhase()
         self.overdue = ShutdownPhase()
@@ -115,7 +115,7 @@ class LeaseTracker:
         # wait longer than the lease TTL.
         now, election = self._clock.now(), self._settings.raft.election_timeout_max
         deadline = max(now + 2 * election, min(deadline, now + self._settings.sync.ttl))
-        with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
+        with self._clock.timeout_at(deadline), self._quorum_check.until_cluster_gone():
             while self._unsettled:
                 await self._changed.park()
 

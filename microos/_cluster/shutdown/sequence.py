@@ -22,7 +22,7 @@ import trio
 
 from microos._base.types import NodeId
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.quorum_probe import QuorumProbe
+from microos._cluster.consensus.quorum_check import QuorumCheck
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.shutdown.handover import HandoverBacklog, HandoverTracker
@@ -57,7 +57,7 @@ class ShutdownSequence:
         transport: NodeTransport,
         members: MemberDirectory,
         log: ReplicatedLog,
-        probe: QuorumProbe,
+        quorum_check: QuorumCheck,
     ) -> None:
         self._clock = local.runtime.clock
         self._settings = local.settings
@@ -66,8 +66,8 @@ class ShutdownSequence:
         self._emit = telemetry.emit
         self._transport = transport
         self._members = members
-        self._probe = probe
-        self._vote = VoteHandover(local, members, log, probe)
+        self._quorum_check = quorum_check
+        self._vote = VoteHandover(local, members, log, quorum_check)
         self._on_coordinate: list[Callable[[], Awaitable[None]]] = []
         self._on_stop: list[Callable[[float], Awaitable[None]]] = []
         self._on_drained: list[Callable[[float], Awaitable[None]]] = []
@@ -80,7 +80,7 @@ class ShutdownSequence:
         self._has_left = False
         self._drain_scope = trio.CancelScope()
         self._aborted_at = inf
-        self.leases = LeaseTracker(local.runtime, local.settings, probe)
+        self.leases = LeaseTracker(local.runtime, local.settings, quorum_check)
         self.leave_confirmed = trio.Event()
         """Set once `microos leave` has its response, after which the process should exit."""
         self.error: ShutdownError | None = None
@@ -187,12 +187,12 @@ class ShutdownSequence:
         await self._hand_over_vote(is_permanent=is_permanent)
         self._members.gossip.update(lambda gossip, now: gossip.leave(now))
         deadline = self._clock.now() + LEAVE_GOSSIP_TIMEOUT
-        with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
+        with self._clock.timeout_at(deadline), self._quorum_check.until_cluster_gone():
             await self._is_spread.wait()
         timeout = self._settings.gossip.leave_timeout
         # An untrusted client has announced its departure through the log instead.
         is_announced = self._is_acknowledged or self._is_untrusted
-        if self._settings.client and (self._probe.is_cluster_gone or not is_announced):
+        if self._settings.client and (self._quorum_check.is_cluster_gone or not is_announced):
             timeout = min(timeout, UNREACHABLE_CLOSE_TIMEOUT)
         await self._transport.links.bye(timeout)
 

@@ -7,7 +7,7 @@ the group. The leader makes these changes (`raft/autopilot.py`); this module onl
 
 Gossip is too slow to coordinate voters that shut down concurrently: each would assume that the
 others are staying, and the group would lose its quorum. A node therefore marks itself as departing
-first, and then queries the other voters directly (`_cluster/consensus/quorum_probe.py`). As in
+first, and then queries the other voters directly (`_cluster/consensus/quorum_check.py`). As in
 Dekker's algorithm, if two nodes do this concurrently, at least one of them sees that the other is
 departing. For the same reason, a learner waits until the leader has been notified of its departure,
 because the learner could otherwise be promoted just as it exits.
@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 
 from microos._base.types import NodeId
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.quorum_probe import QuorumPong, QuorumProbe
+from microos._cluster.consensus.quorum_check import QuorumCheck, QuorumPong
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.shutdown.handover import HandoverBacklog
@@ -44,14 +44,18 @@ class VoteHandover:
     """The state of one node's departure from the Raft group."""
 
     def __init__(
-        self, local: LocalNode, members: MemberDirectory, log: ReplicatedLog, probe: QuorumProbe
+        self,
+        local: LocalNode,
+        members: MemberDirectory,
+        log: ReplicatedLog,
+        quorum_check: QuorumCheck,
     ) -> None:
         self._clock = local.runtime.clock
         self._settings = local.settings
         self._node = local.node_id
         self._members = members
         self._log = log
-        self._probe = probe
+        self._quorum_check = quorum_check
         self._is_permanent = False
         self._applied = 0
         """The last entry that this node had applied when it announced its departure."""
@@ -67,7 +71,7 @@ class VoteHandover:
         self._is_permanent = is_permanent
         self._applied, _ = self._log.progress()
         self._advanced_at = self._led_at = self._clock.now()
-        self._probe.is_departing = True
+        self._quorum_check.is_departing = True
         self._members.adverts.end("leave" if is_permanent else "stop")
 
     async def poll(self) -> bool:
@@ -77,7 +81,7 @@ class VoteHandover:
         members = self._log.configuration.members()
         staying, leader = self._staying(), self._log.leader
         asked = [n for n in members if n == leader or (n in staying and self._is_needed())]
-        self._pongs = await self._probe.ping(
+        self._pongs = await self._quorum_check.ping(
             [node_id for node_id in asked if node_id != self._node]
         )
         for node_id, pong in self._pongs.items():

@@ -125,7 +125,7 @@ class DirectorySharing:
                 )
             own.tasks.spawn(partial(self._take_over, own))
             if not self.member_settings.seeds:
-                own.quorum_probe.restarts_voter = True
+                own.quorum_check.restarts_voter = True
 
     async def _other_workers(self) -> list[NodeId]:
         live, _ = await self._siblings.read()

@@ -68,9 +68,9 @@ class _UninheritedFile:
 
     def is_locked(self, *, even_shared: bool = False) -> bool:
         """Return whether the file is locked exclusively through another descriptor."""
-        probe = fcntl.LOCK_EX if even_shared else fcntl.LOCK_SH
+        mode = fcntl.LOCK_EX if even_shared else fcntl.LOCK_SH
         try:
-            fcntl.flock(self.number, probe | fcntl.LOCK_NB)
+            fcntl.flock(self.number, mode | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
         fcntl.flock(self.number, fcntl.LOCK_UN)

@@ -77,22 +77,22 @@ class LoopMonitor:
     """Checks whether the application's event loop is responsive."""
 
     def __init__(self) -> None:
-        self._ping: Callable[[Callable[[], None]], None] = lambda respond: respond()
+        self._ping_loop: Callable[[Callable[[], None]], None] = lambda respond: respond()
         self._response: trio.Event | None = None
 
     def watch(self, ping: Callable[[Callable[[], None]], None]) -> None:
-        """Probe the loop behind an `Adapter.ping`. Until then, every probe succeeds immediately."""
-        self._ping = ping
+        """Watch the loop behind an `Adapter.ping`. Until then, every ping succeeds immediately."""
+        self._ping_loop = ping
 
-    async def probe(self) -> None:
-        """Wait until the application's event loop runs a callback. Concurrent probes are merged."""
+    async def ping(self) -> None:
+        """Wait until the application's event loop runs a callback. Concurrent pings are merged."""
         if self._response is None:
             self._response = trio.Event()
-            self._ping(self._respond)
+            self._ping_loop(self._respond)
         await self.wait_responsive()
 
     async def wait_responsive(self) -> None:
-        """Wait for the response to the outstanding probe, if there is one."""
+        """Wait for the response to the outstanding ping, if there is one."""
         if self._response is not None:
             await self._response.wait()
 

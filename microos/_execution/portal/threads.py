@@ -312,7 +312,7 @@ class BlockingFrontEnd(FrontEnd):
     # Called by the node.
 
     def ping(self, respond: Callable[[], None]) -> None:
-        respond()  # There is no event loop to probe, and one busy thread doesn't block the others.
+        respond()  # There is no event loop to ping, and one busy thread doesn't block the others.
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
         return await _run_in_thread(function, _no_limit)

@@ -34,7 +34,7 @@ class KafkaBroker:
         self._producer = KafkaProducer(self._cluster, kernel)
         self._subscriptions = WeakSet[reader.KafkaSubscription]()
         self.publish = self._producer.publish
-        kernel.engines.add("event.backend", url, self._cluster.probe)
+        kernel.engines.add("event.backend", url, self._cluster.ping)
         kernel.tasks.on_start(self._close_at_exit)
 
     async def _close_at_exit(self) -> None:

@@ -53,8 +53,8 @@ Partition = tuple[str, int]
 TIMEOUT = 5.0
 """Seconds to wait for a response from a broker."""
 
-PROBE_STEP = 0.5
-"""Seconds between a probe's checks for rejected credentials."""
+PING_STEP = 0.5
+"""Seconds between a ping's checks for rejected credentials."""
 
 LEADER_RETRY_DELAY = 0.1
 """Seconds before a request is repeated that found a partition without a leader."""
@@ -135,7 +135,7 @@ class KafkaCluster:
                 self._last_error = error
 
         options: dict[str, Any] = {**self.url.options, "error_cb": on_error}
-        options["allow.auto.create.topics"] = False  # `probe` asks for a topic that doesn't exist.
+        options["allow.auto.create.topics"] = False  # `ping` asks for a topic that doesn't exist.
         try:
             return AdminClient(options)
         except KafkaException as error:
@@ -194,16 +194,16 @@ class KafkaCluster:
                 text = text.replace(value, REDACTED)
         return text.rstrip(".")
 
-    def probe(self, timeout: float = TIMEOUT / 2) -> None:
+    def ping(self, timeout: float = TIMEOUT / 2) -> None:
         """Check that a broker responds, as `EngineMonitor.add` requires."""
         topic = self.url.prefix + "microos.probe"
         servers = self.url.options["bootstrap.servers"].split(",")
-        for step in range(max(1, round(timeout / PROBE_STEP))):
+        for step in range(max(1, round(timeout / PING_STEP))):
             brokers = {}
             with suppress(KafkaException):
                 # `describe_cluster` crashes the process if a fenced broker responds without any
                 # brokers (librdkafka 2.16), and listing all topics is expensive.
-                brokers = self._admin.list_topics(topic, PROBE_STEP).brokers
+                brokers = self._admin.list_topics(topic, PING_STEP).brokers
             self._admin.poll(0)
             if brokers:
                 self._last_error = None
@@ -426,7 +426,7 @@ def _requires_tls(server: str) -> bool:
     address = urlsplit(f"//{server}")
     with suppress(OSError, ValueError):
         endpoint = address.hostname, address.port or 9092
-        with socket.create_connection(endpoint, PROBE_STEP) as connection:
+        with socket.create_connection(endpoint, PING_STEP) as connection:
             connection.sendall(_API_VERSIONS_REQUEST)
             return connection.recv(len(_TLS_ALERT)) == _TLS_ALERT
     return False

@@ -8,7 +8,7 @@ A record that has entered the queue can't be withdrawn, so any failure from then
 unless the broker rejected it. During an outage, `publish` therefore fails before queueing.
 
 Records go straight from the caller's event loop or thread into the queue. The node's thread only
-takes part to create a topic or to probe an outage.
+takes part to create a topic or to ping Kafka during an outage.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.event._kafka.cluster import (
-    PROBE_STEP,
+    PING_STEP,
     RECORD_MAX,
     KafkaCluster,
     KafkaError,
@@ -155,9 +155,9 @@ class KafkaProducer:
         """The topics that are known to exist."""
         self._preparing = trio.StrictFIFOLock()
         self._is_down = False
-        self._probe_at = -inf
-        """During an outage, callers fail with `_probe_error` until the next probe is due."""
-        self._probe_error = ""
+        self._ping_at = -inf
+        """During an outage, callers fail with `_ping_error` until the next ping is due."""
+        self._ping_error = ""
         self._loops: dict[Scheduler, _LoopCalls] = {}
         """Only its own event loop or thread calls an entry's methods."""
         self._finished: deque[_PublishCall] = deque()
@@ -242,16 +242,16 @@ class KafkaProducer:
         """Wait until Kafka is reachable and has the topics. Callers proceed in order."""
         async with self._preparing:
             if self._is_down:
-                if self._clock.now() >= self._probe_at:
+                if self._clock.now() >= self._ping_at:
                     try:
-                        await self._cluster.run(self._cluster.probe, 2 * PROBE_STEP)
+                        await self._cluster.run(self._cluster.ping, 2 * PING_STEP)
                         self._is_down = False
                     except MicroosError as error:
-                        self._probe_at = self._clock.now() + PROBE_STEP
-                        self._probe_error = str(error)
+                        self._ping_at = self._clock.now() + PING_STEP
+                        self._ping_error = str(error)
                 if self._is_down:
                     raise UnavailableError(
-                        f"event.backend: {self._probe_error}; check that Kafka is running",
+                        f"event.backend: {self._ping_error}; check that Kafka is running",
                         reason="connection_lost",
                     )
             if len(self._topics) > limits.TOPIC_CACHE_SIZE:

@@ -1,4 +1,4 @@
-"""Opens a web server's node, traces its requests and serves its probes.
+"""Opens a web server's node, traces its requests and serves its health endpoints.
 
 Django has no signal for the start of a server, but every server creates a handler, which creates
 its middleware. The app therefore adds this one to `MIDDLEWARE`.
@@ -19,7 +19,7 @@ from django.http import HttpRequest, HttpResponse
 
 from microos._base import app_server
 from microos._execution.current_node import lazy_substitutes
-from microos.http._probes import PATHS, run_probe
+from microos.http._health import PATHS, check_health
 from microos.integrations._frameworks import open_if_available, process_node
 from microos.integrations.django._connections import disconnect
 from microos.integrations.django._node import close_node, is_called_by, project_node
@@ -49,7 +49,7 @@ class NodeMiddleware:
         if self._is_async:
             return self._respond_async(request)
         if request.path_info in PATHS:
-            return _probe_response(request)
+            return _health_response(request)
         traced = _start_tracing(request)
         try:
             response = self._get_response(request)
@@ -62,7 +62,7 @@ class NodeMiddleware:
 
     async def _respond_async(self, request: HttpRequest) -> Any:
         if request.path_info in PATHS:
-            return await sync_to_async(_probe_response, thread_sensitive=False)(request)
+            return await sync_to_async(_health_response, thread_sensitive=False)(request)
         traced = _start_tracing(request)
         try:
             response = await self._get_response(request)
@@ -119,11 +119,11 @@ def _route_of(request: HttpRequest) -> str | None:
     return None if match is None else f"/{match.route}"
 
 
-def _probe_response(request: HttpRequest) -> HttpResponse:
-    found = run_probe(PATHS[request.path_info], process_node)
+def _health_response(request: HttpRequest) -> HttpResponse:
+    found = check_health(PATHS[request.path_info], process_node)
     # Django leaves it to the server to drop the body, and gunicorn warns each time that it does.
     body = b"" if request.method == "HEAD" else found.body
     response = HttpResponse(body, status=found.status, headers=found.headers)
     response["Content-Length"] = len(found.body)
-    response._has_been_logged = True  # Django would mail each failing probe to the `ADMINS`.
+    response._has_been_logged = True  # Django would mail each failing response to the `ADMINS`.
     return response

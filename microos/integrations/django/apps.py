@@ -4,7 +4,7 @@
 |---|---|
 | `_project.py` | The node's settings, and the services that the project declares |
 | `_node.py` | Whether this process serves, is a client or is a test, and when its node opens |
-| `_middleware.py` | That this process is a server; it also traces requests and serves the probes |
+| `_middleware.py` | That this process is a server; it traces requests and reports health too |
 | `_connections.py` | When a handler's database connections are closed |
 | `_testing.py` | How tasks run inside a `TestCase` |
 """
@@ -47,6 +47,6 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
         watch_connections()
         manage_connections()
         register_checks()
-        # It comes first, so that a load balancer's probes needn't pass `ALLOWED_HOSTS`.
+        # It comes first, so that a load balancer's health requests needn't pass `ALLOWED_HOSTS`.
         if MIDDLEWARE not in settings.MIDDLEWARE:
             settings.MIDDLEWARE = [MIDDLEWARE, *settings.MIDDLEWARE]

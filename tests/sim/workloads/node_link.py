@@ -22,8 +22,8 @@ from itertools import cycle
 import trio
 
 from microos._base.duration import DerivedTimeouts
-from microos._cluster.consensus.client.group import PROBE_INTERVAL
-from microos._cluster.consensus.feed.protocol import PROBE_AGE
+from microos._cluster.consensus.client.group import FRESHNESS_INTERVAL
+from microos._cluster.consensus.feed.protocol import CONFIRMATION_AGE
 from microos._node.node import Node
 from microos.errors import MicroosError
 from microos.testing._sim.process import SimulatedProcess
@@ -34,7 +34,7 @@ TTL = 3.0
 INTERVAL = 0.4
 """Seconds between two operations of one kind."""
 
-STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + DerivedTimeouts().failover
+STALE_AFTER = CONFIRMATION_AGE + FRESHNESS_INTERVAL + DerivedTimeouts().failover
 INCR_TIMEOUT = 3.0
 COMMIT_TIMEOUT = 6.0
 DRIFT = 1.05

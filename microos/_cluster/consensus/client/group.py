@@ -11,13 +11,14 @@ loses its leader, the client fails over to another member and resumes from the l
 Clients choose their member at random, which spreads the streams. A client that commits many
 commands moves to the leader if the leader has room, because that saves two messages per command.
 
-An idle stream is indistinguishable from a broken link. The client therefore probes the member every
-`PROBE_INTERVAL` seconds to obtain a log index that a majority has recently confirmed. If the client
-hasn't applied that index within `DerivedTimeouts.failover`, it reports its state as stale and fails
-over, so staleness goes undetected for at most that long plus `PROBE_AGE` and `PROBE_INTERVAL`. If
-data is still arriving, however, the link is merely slow. The client then stays for as long as it
-gains on the member, because only that member retains the entries that it needs. The state also
-counts as stale from the start of each stream until the first index is applied (`freshness.py`).
+An idle stream is indistinguishable from a broken link. The client therefore asks the member every
+`FRESHNESS_INTERVAL` seconds to obtain a log index that a majority has recently confirmed. If the
+client hasn't applied that index within `DerivedTimeouts.failover`, it reports its state as stale
+and fails over, so staleness goes undetected for at most that long plus `CONFIRMATION_AGE` and
+`FRESHNESS_INTERVAL`. If data is still arriving, however, the link is merely slow. The client then
+stays for as long as it gains on the member, because only that member retains the entries that it
+needs. The state also counts as stale from the start of each stream until the first index is applied
+(`freshness.py`).
 
 Each stream begins with the member checking that the client's state is part of its own history. If
 it isn't, the client ends its sessions, abandons its requests and loads a snapshot.
@@ -52,7 +53,7 @@ from microos._cluster.consensus.feed.protocol import (
     BARRIER,
     COMMIT,
     FEED,
-    PROBE,
+    FRESHNESS,
     SLOW_LINK,
     VACANCY,
     CommitRequest,
@@ -91,8 +92,8 @@ from microos.raft.sessions import CLUSTER_VERSION
 RETRY_DELAY = 0.1
 """Seconds to wait before retrying with another member."""
 
-PROBE_INTERVAL = 2.0
-"""Seconds from the start of one probe to the start of the next."""
+FRESHNESS_INTERVAL = 2.0
+"""Seconds from the start of one freshness check to the start of the next."""
 
 FAILED_MEMBER_BACKOFF = 30.0
 """Seconds for which a client avoids a member after a failure."""
@@ -104,10 +105,10 @@ SETBACKS_MAX = 2
 """A client that is catching up fails over once its lag has grown this many times in a row."""
 
 BUSY_COMMANDS = 50
-"""A client that submits this many commands between two probes tries to move to the leader."""
+"""A client that submits this many commands between two checks tries to move to the leader."""
 
 VACANCY_TIMEOUT = 0.5
-"""Seconds that a busy client waits for the leader's consent. This must not delay the next probe."""
+"""Seconds that a busy client waits for the leader's consent. It must not delay the next check."""
 
 CLUSTER_TIMEOUT = 10.0
 """Seconds without a usable member after which a client also accepts members of other clusters."""
@@ -228,16 +229,16 @@ class ClientGroup:
         """The member that this client follows."""
         self._following = trio.CancelScope()
         self.stream = StreamActivity(self._clock, parts.transport.links.timeouts.failover)
-        self.freshness = Freshness(self._clock, PROBE_INTERVAL, self.stream.timeout)
+        self.freshness = Freshness(self._clock, FRESHNESS_INTERVAL, self.stream.timeout)
         self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
         """Applies entries that the current stream's member sent with a response."""
         self._next_member: NodeId | None = None
         """The leader, once it has agreed to take over the stream."""
         self._move_after = -inf
-        self._probed_at = -inf
-        """When the most recent probe started."""
+        self._checked_at = -inf
+        """When the most recent freshness check started."""
         self._commands = 0
-        """The number of commands submitted since the last probe."""
+        """The number of commands submitted since the last freshness check."""
         self.requests = CancelScopes()
         """The cancel scopes of in-flight requests, which are cancelled on failover."""
         self._needs_snapshot = True
@@ -327,10 +328,10 @@ class ClientGroup:
         Raises:
             MicroosError: If the feed fails.
         """
-        # Probe the member first. The stream itself has no timeout, because its first message can
+        # Check the member first. The stream itself has no timeout, because its first message can
         # be very large.
-        probed_at = self._probed_at = self._clock.now()
-        reply = await self._calls.attempt(member, PROBE, b"", probed_at + self.stream.timeout)
+        checked_at = self._checked_at = self._clock.now()
+        reply = await self._calls.attempt(member, FRESHNESS, b"", checked_at + self.stream.timeout)
         read_index = decode_index(reply.body)
 
         feed = ItemReceiver[FeedResponse](
@@ -374,46 +375,48 @@ class ClientGroup:
         async with trio.open_nursery() as nursery:
             self._following, self._piggyback = nursery.cancel_scope, piggyback
             nursery.start_soon(call)
-            nursery.start_soon(self._keep_probing, member, feed)
+            nursery.start_soon(self._keep_checking_freshness, member, feed)
             error: MicroosError | None = None
             try:
-                await self._apply(feed, member, token, probed_at, read_index)
+                await self._apply(feed, member, token, checked_at, read_index)
             except MicroosError as caught:
                 error = caught
             nursery.cancel_scope.cancel()
         if error is not None:
             raise error
 
-    async def _keep_probing(self, member: NodeId, feed: ItemReceiver[FeedResponse]) -> None:
+    async def _keep_checking_freshness(
+        self, member: NodeId, feed: ItemReceiver[FeedResponse]
+    ) -> None:
         """End the feed as soon as the member fails to confirm that our state is up to date."""
         while True:
             # Align with whole seconds to coalesce timer wakeups in an idle process.
-            await self._clock.sleep_until(next_second(self._probed_at + PROBE_INTERVAL - 1.0))
-            self._probed_at = self._clock.now()
+            await self._clock.sleep_until(next_second(self._checked_at + FRESHNESS_INTERVAL - 1.0))
+            self._checked_at = self._clock.now()
             if self.source is None:
                 # A snapshot is still being transferred, so the state is already marked stale.
                 continue
             try:
-                if self.stream.is_lagging or not await self._probe(member):
+                if self.stream.is_lagging or not await self._check_freshness(member):
                     await self._catch_up(member)
             except MicroosError as error:
                 feed.end(UnavailableError(str(error)))
                 return
             commands, self._commands = self._commands, 0
-            may_move = commands >= BUSY_COMMANDS and self._probed_at >= self._move_after
+            may_move = commands >= BUSY_COMMANDS and self._checked_at >= self._move_after
             if may_move and self.leader is not None and self.leader != member:
                 await self._move_to(self.leader)
 
-    async def _probe(self, member: NodeId) -> bool:
+    async def _check_freshness(self, member: NodeId) -> bool:
         """Return whether the state is up to date, or False if it is still arriving.
 
         Raises:
             MicroosError: If the member has failed.
         """
-        started = self._probed_at
+        started = self._checked_at
         deadline = started + self.stream.timeout
         try:
-            reply = await self._calls.attempt(member, PROBE, b"", deadline)
+            reply = await self._calls.attempt(member, FRESHNESS, b"", deadline)
             # The origin's number lags behind the registry's until the new snapshot is loaded.
             if await self._wait_applied(decode_index(reply.body), deadline, self._origin.history):
                 self.freshness.confirm(started)
@@ -425,7 +428,7 @@ class ClientGroup:
         return False
 
     async def _catch_up(self, member: NodeId) -> None:
-        """Report the state as stale until a probe's index arrives in time again.
+        """Report the state as stale until a freshness check's index arrives in time again.
 
         Raises:
             MicroosError: If the member has failed, or its stream can't keep up.
@@ -437,9 +440,9 @@ class ClientGroup:
         while lag > self.stream.timeout:
             if setbacks == SETBACKS_MAX:
                 raise UnavailableError(f"this node keeps falling behind; {SLOW_LINK}")
-            started = self._probed_at = self._clock.now()
+            started = self._checked_at = self._clock.now()
             try:
-                reply = await self._calls.attempt(member, PROBE, b"", started + STALL_TIMEOUT)
+                reply = await self._calls.attempt(member, FRESHNESS, b"", started + STALL_TIMEOUT)
             except MicroosError:
                 if self._clock.now() < started + STALL_TIMEOUT or not stream.is_receiving:
                     raise
@@ -459,7 +462,7 @@ class ClientGroup:
 
     async def _move_to(self, leader: NodeId) -> None:
         """End the current stream in favor of the leader's, if it is reachable and has room."""
-        deadline = self._probed_at + VACANCY_TIMEOUT
+        deadline = self._checked_at + VACANCY_TIMEOUT
         with suppress(MicroosError):  # The current member still works, so just stay with it.
             reply = await self._calls.attempt(leader, VACANCY, b"", deadline)
             if decode_vacancy(reply.body):
@@ -473,10 +476,10 @@ class ClientGroup:
         feed: ItemReceiver[FeedResponse],
         member: NodeId,
         token: str,
-        probed_at: float,
+        checked_at: float,
         read_index: Index,
     ) -> None:
-        """Apply a stream's messages, given the time and result of the probe that preceded it."""
+        """Apply a stream's messages, given the time and result of the check that preceded it."""
         chunks: list[bytes] = []
         size, started_at = 0, inf
         expand = partial(expand_projection, {})
@@ -537,7 +540,7 @@ class ClientGroup:
                     self._origin.pin()
                     self._apply_entries(message.entries)
                     if self.state_machines.applied >= read_index:
-                        self.freshness.confirm(probed_at)
+                        self.freshness.confirm(checked_at)
                     self.stream.leader = message.leader or None
                     hides_leader = self.stream.is_lagging and not self._is_added
                     if self.stream.leader != self.leader and not hides_leader:

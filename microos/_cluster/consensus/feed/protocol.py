@@ -29,12 +29,12 @@ BARRIER = "microos.barrier"
 IS_REPLACED = "microos.replaced"
 """The endpoint that returns whether a `FeedRequest`'s position belongs to a replaced history."""
 
-PROBE = "microos.probe"
-"""Like `BARRIER`, but a quorum confirmation is cached for `PROBE_AGE` seconds."""
+FRESHNESS = "microos.probe"
+"""Like `BARRIER`, but a quorum confirmation is cached for `CONFIRMATION_AGE` seconds."""
 
-PROBE_AGE = 1.0
+CONFIRMATION_AGE = 1.0
 """Seconds between the read barriers with which a member confirms its own state. It reuses them to
-respond to probes, so that the leader's load doesn't grow with the number of clients.
+respond to freshness checks, so that the leader's load doesn't grow with the number of clients.
 """
 
 SLOW_LINK = (

@@ -44,10 +44,10 @@ from microos._cluster.consensus.feed.projections import ClientProjections
 from microos._cluster.consensus.feed.protocol import (
     BARRIER,
     COMMIT,
+    CONFIRMATION_AGE,
     FEED,
+    FRESHNESS,
     IS_REPLACED,
-    PROBE,
-    PROBE_AGE,
     VACANCY,
     CommitResponse,
     FeedEntries,
@@ -154,13 +154,13 @@ class StateStreamer:
         calls.serve(IS_REPLACED, self._is_replaced)
         calls.serve(VACANCY, self._vacancy)
         calls.serve(BARRIER, self._barrier, while_draining=True)
-        calls.serve(PROBE, self._probe, while_draining=True)
+        calls.serve(FRESHNESS, self._serve_freshness, while_draining=True)
         self._gateway.serve(COMMIT, self._commit_untrusted)
         # The feed authenticates its client for every message, and the others return no data.
         calls.serve_untrusted(FEED, self._feed)
         calls.serve_untrusted(VACANCY, self._vacancy)
         calls.serve_untrusted(BARRIER, self._barrier)
-        calls.serve_untrusted(PROBE, self._probe)
+        calls.serve_untrusted(FRESHNESS, self._serve_freshness)
 
     async def end(self) -> None:
         """End all streams, so that the followers fail over to other members."""
@@ -246,12 +246,12 @@ class StateStreamer:
             stream.batch_delay.cancel()
         return index
 
-    async def _probe(self, call: IncomingCall) -> bytes:
+    async def _serve_freshness(self, call: IncomingCall) -> bytes:
         # Time out before the client does, so that the client receives a descriptive error.
         deadline = call.deadline - self._failover_timeout / 8
         group = await self._log.wait_member(deadline)
         freshness = group.freshness
-        if freshness.is_stale or self._clock.now() >= freshness.confirmed_at + PROBE_AGE:
+        if freshness.is_stale or self._clock.now() >= freshness.confirmed_at + CONFIRMATION_AGE:
             await group.barrier(deadline)
         return encode(self._last_client_entry(group))
 

@@ -381,7 +381,7 @@ class RaftDriver:
         for node_id, message in effects.messages:
             if isinstance(message, AppendRequest):
                 self._delayed.pop(node_id, None)
-                # Replication probes carry no commit index and must not be deferred, because the
+                # Backtracking appends carry no commit index and must not be deferred, because the
                 # leader is waiting for the response.
                 if effects.committed and message.commit and not message.entries:
                     announcements[node_id] = message

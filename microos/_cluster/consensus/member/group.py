@@ -21,7 +21,7 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.disk.files import OpenLog
 from microos._cluster.consensus.disk.snapshot_transfer import SnapshotTransfers
 from microos._cluster.consensus.disk.storage import RaftStorage, StorageStatus
-from microos._cluster.consensus.feed.protocol import PROBE_AGE, SLOW_LINK
+from microos._cluster.consensus.feed.protocol import CONFIRMATION_AGE, SLOW_LINK
 from microos._cluster.consensus.freshness import Freshness
 from microos._cluster.consensus.member.autopilot import AutopilotDriver
 from microos._cluster.consensus.member.command_guard import CommandGuard
@@ -76,7 +76,7 @@ class MemberGroup:
         self._node = local.node_id
         self.state_machines = state_machines
         self._failover_timeout = parts.transport.links.timeouts.failover
-        self.freshness = Freshness(runtime.clock, PROBE_AGE, self._failover_timeout)
+        self.freshness = Freshness(runtime.clock, CONFIRMATION_AGE, self._failover_timeout)
         self._leader_changed = trio.Event()
         self.snapshots = SnapshotTransfers(
             clock=runtime.clock,

@@ -36,7 +36,7 @@ responsive. To the cluster, a hung event loop therefore looks like a suspended p
 Keep-alives are sent directly to the leader. If the previous keep-alive wasn't acknowledged, or no
 leader is known, a second copy is sent through another member, so that a single broken link
 doesn't cause a lease to expire. The route has no effect on safety, because the node measures the
-TTL from the moment it sent the keep-alive. Every keep-alive also probes its link, so that a
+TTL from the moment it sent the keep-alive. Every keep-alive also checks its link, so that a
 silently dropped connection is replaced while most of the lease remains (`_net/resumption.py`).
 
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
@@ -109,7 +109,7 @@ class SessionManager:
         self._node = parts.local.node_id
         self._boot = parts.local.boot
         self._send = parts.transport.send_raft  # Renewals must overtake bulk transfers.
-        self._probe_link = parts.transport.links.probe
+        self._check_link = parts.transport.links.check_alive
         self._calls = parts.transport.calls
         self._members = parts.members
         self._registry = parts.state_machines
@@ -143,7 +143,7 @@ class SessionManager:
             consensus,
             state_machines,
             self._respond,
-            self._probe_link,
+            self._check_link,
         )
 
     async def get(self, ttl: float, deadline: float, *, is_detached: bool = False) -> NodeSession:
@@ -329,7 +329,7 @@ class SessionManager:
     async def _renewable(self, deadline: float) -> list[NodeSession]:
         """Return the sessions to renew, omitting those with leases if the event loop is hung."""
         with self._clock.timeout_at(deadline) as scope:
-            await self._runtime.loop.probe()
+            await self._runtime.loop.ping()
         own = [session for session in self._own.values() if not session.lost]
         if not scope.cancelled_caught:
             self._has_logged_hang = False

@@ -94,7 +94,7 @@ class SessionExpiry:
 
     Args:
         respond: Sends a keep-alive response to the node that made the request.
-        probe_link: Checks the link to a silent node, which may be unable to dial a replacement.
+        check_link: Checks the link to a silent node, which may be unable to dial a replacement.
     """
 
     _runtime: Runtime
@@ -102,7 +102,7 @@ class SessionExpiry:
     _consensus: LogAccess
     _state_machines: CompositeStateMachine
     _respond: Callable[[KeepAliveResponse, NodeId], None]
-    _probe_link: Callable[[NodeId], None]
+    _check_link: Callable[[NodeId], None]
 
     def __post_init__(self) -> None:
         self._clock = self._runtime.clock
@@ -225,7 +225,7 @@ class SessionExpiry:
     def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
         now = self._clock.now()
         for id in silent:
-            self._probe_link(self._state_machines.sessions()[id].node_id)
+            self._check_link(self._state_machines.sessions()[id].node_id)
             left = max(0.0, self._deadlines[id] - now)
             if self._propose(
                 CheckpointSession(id, min(left, self._state_machines.sessions()[id].ttl))

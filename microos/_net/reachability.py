@@ -1,14 +1,14 @@
 """Tests the TCP path to another node on a connection of its own, which never becomes a link.
 
-    prober                                        target
+    tester                                        target
       connect, authenticate ────────────────────▶
-      preface with FLAG_PROBE, Hello ───────────▶
+      preface with FLAG_REACHABILITY, Hello ────▶
                           ◀────────────────────── preface, Hello    (or Bye)
-      PathProbe, padded ────────────────────────▶ may dial the address in the prober's Hello
+      PathRequest, padded ──────────────────────▶ may dial the address in the tester's Hello
                           ◀────────────────────── PathResponse, with the same padding
 
-The step at which a probe fails points to the cause (`ProbeOutcome`). The target authenticates the
-prober as it would for a link, and its response is about as large as the request.
+The step at which a test fails points to the cause (`TcpOutcome`). The target authenticates the
+tester as it would for a link, and its response is about as large as the request.
 
 Source: the dial-back follows libp2p's AutoNAT, including its rule that a stranger can't choose whom
 a node dials.
@@ -28,7 +28,7 @@ from microos._net.handshake import (
     Bye,
     HandshakeConnection,
     Hello,
-    PathProbe,
+    PathRequest,
     PathResponse,
     exchange_hellos,
     link_frame,
@@ -41,9 +41,9 @@ LARGE_FRAME = 10_000
 """Bytes of padding that fill at least one segment, even on an interface with jumbo frames."""
 
 SERVE_TIMEOUT = 5.0
-"""Seconds for which the target keeps a probe's connection open."""
+"""Seconds for which the target keeps a test's connection open."""
 
-ProbeOutcome = Literal[
+TcpOutcome = Literal[
     "ok",
     "dropped",
     "refused",
@@ -55,7 +55,7 @@ ProbeOutcome = Literal[
     "secret",
     "other_node",
 ]
-"""How a probe ended.
+"""How a test ended.
 
 - `dropped`, `refused`, `unroutable`: the TCP handshake timed out, was refused, or had no route.
 - `reset`, `stalled`: the connection was closed, or went silent, during the handshake.
@@ -68,45 +68,45 @@ ProbeOutcome = Literal[
 _AUTHENTICATION_FAILURES = ("plain", "other_user", "identity", "unregistered", "revoked", "service")
 
 
-class TcpProbe(msgspec.Struct, frozen=True, array_like=True):
-    """The result of probing one address."""
+class TcpResult(msgspec.Struct, frozen=True, array_like=True):
+    """The result of testing one address."""
 
-    outcome: ProbeOutcome
+    outcome: TcpOutcome
     source: Annotated[str, msgspec.Meta(max_length=HOST_LENGTH)] = ""
-    """The host from which the target saw the probe arrive."""
+    """The host from which the target saw the test arrive."""
     dial_back: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """See `PathResponse.dial_back`."""
 
 
-async def probe_tcp(
+async def check_tcp(
     links: LinkManager,
     address: Address,
     node_id: NodeId | None,
-    request: PathProbe,
+    request: PathRequest,
     timeout: float,
-) -> TcpProbe:
-    """Probe an address, at which `node_id` is expected to listen unless it is None."""
+) -> TcpResult:
+    """Test an address, at which `node_id` is expected to listen unless it is None."""
     connection, started_at = None, links.clock.now()
-    outcome: ProbeOutcome = "dropped"  # Always what a timeout would mean at the current step.
+    outcome: TcpOutcome = "dropped"  # Always what a timeout would mean at the current step.
     try:
         with links.clock.timeout_at(started_at + timeout):
             connection = HandshakeConnection(await links.network.dial(address))
             outcome = "stalled"
             await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
             hello = await exchange_hellos(
-                connection, links.label, links.me(), links.user_credential, wire.FLAG_PROBE
+                connection, links.label, links.me(), links.user_credential, wire.FLAG_REACHABILITY
             )
             if isinstance(hello, Bye):
-                return TcpProbe("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
+                return TcpResult("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
             if node_id not in (None, hello.node_id) or links.rejection_reason(hello, connection):
-                return TcpProbe("other_node")
+                return TcpResult("other_node")
             if request.padding:
                 outcome = "mtu" if links.clock.now() - started_at < timeout / 2 else "slow"
             await connection.stream.send_all(link_frame(request))
             response = await connection.message()
             if not isinstance(response, PathResponse):
-                return TcpProbe("other_node")
-            return TcpProbe("ok", response.source, response.dial_back)
+                return TcpResult("other_node")
+            return TcpResult("ok", response.source, response.dial_back)
     except ConnectionRefusedError:
         outcome = "refused"
     except (TlsError, DecryptionError):
@@ -120,18 +120,18 @@ async def probe_tcp(
     finally:
         if connection is not None:
             connection.stream.abort()
-    return TcpProbe(outcome)
+    return TcpResult(outcome)
 
 
-async def serve_probe(
+async def serve_test(
     links: LinkManager,
     connection: HandshakeConnection,
     dial_back: Callable[[Hello, str], Awaitable[str]],
 ) -> None:
-    """Respond to a probe whose preface has been read.
+    """Respond to a test whose preface has been read.
 
     Args:
-        dial_back: Given the prober's `Hello` and source host, returns `PathResponse.dial_back`.
+        dial_back: Given the tester's `Hello` and source host, returns `PathResponse.dial_back`.
     """
     preface = wire.pack_preface(links.label)
     source = connection.stream.peer.host.removeprefix("::ffff:")
@@ -146,8 +146,8 @@ async def serve_probe(
                 return
             await connection.stream.send_all(preface + link_frame(links.me()))
             request = await connection.message()
-            if not isinstance(request, PathProbe):
-                raise RemoteProtocolError(f"expected PathProbe, got {type(request).__name__}")
+            if not isinstance(request, PathRequest):
+                raise RemoteProtocolError(f"expected PathRequest, got {type(request).__name__}")
             outcome = await dial_back(hello, source) if request.dial_back else ""
             response = PathResponse(source, outcome, request.padding)
             await connection.send_and_close(link_frame(response))

@@ -8,9 +8,9 @@ Gossip needs several seconds to declare a silent member dead, which is too long 
 is trying to exit. Two checks are needed: pings still succeed during an election, when read barriers
 fail, and a read barrier can still succeed when broken links prevent pings from arriving.
 
-The verdict can be wrong, because a stalled cluster looks like a dead one. The probe must therefore
+The verdict can be wrong, because a stalled cluster looks like a dead one. The check must therefore
 be used only for waits that are safe to abandon. For example, an unreleased lease eventually
-expires, and an unannounced departure is detected in the same way as a crash. The probe never
+expires, and an unannounced departure is detected in the same way as a crash. The check never
 interrupts application code or decides whether data is safe.
 """
 
@@ -37,10 +37,10 @@ from microos.raft.quorum import failure_tolerance
 PING = "microos.ping"
 """The endpoint that returns a `QuorumPong`."""
 
-PROBE_INTERVAL = 0.05
-"""Seconds to wait before each probe. Most operations finish sooner and never trigger one."""
+CHECK_INTERVAL = 0.05
+"""Seconds to wait before each check. Most operations finish sooner and never trigger one."""
 
-PROBE_TIMEOUT = 0.7
+CHECK_TIMEOUT = 0.7
 """Seconds to wait for a ping response. Gossip's maximum probe timeout is used if it's longer."""
 
 SEND_TIME = 0.01
@@ -65,8 +65,8 @@ class QuorumPong(msgspec.Struct, frozen=True, array_like=True):
 _decode_pong: Decoder[QuorumPong] = Decoder(QuorumPong)
 
 
-class QuorumProbe:
-    """Probes the voters while tasks wait for the cluster."""
+class QuorumCheck:
+    """Pings the voters while tasks wait for the cluster."""
 
     def __init__(
         self, local: LocalNode, calls: CallDriver, members: MemberDirectory, log: ReplicatedLog
@@ -75,11 +75,11 @@ class QuorumProbe:
         self._calls = calls
         self._members = members
         self._log = log
-        self._timeout = max(PROBE_TIMEOUT, local.settings.gossip.probe_timeout_max)
+        self._timeout = max(CHECK_TIMEOUT, local.settings.gossip.probe_timeout_max)
         self._waits = CancelScopes()
         self._needed = trio.lowlevel.ParkingLot()
         self.is_cluster_gone = False
-        """Whether the latest probe found no quorum. Probing continues while this is true."""
+        """Whether the latest check found no quorum. Checking continues while this is true."""
         self.is_departing = False
         self.restarts_voter = False
         """Whether this process will itself restart the only voter, so any outage is temporary."""
@@ -119,12 +119,12 @@ class QuorumProbe:
             yield scope
 
     async def run(self) -> None:
-        """Probe whenever a task has been waiting for `PROBE_INTERVAL`, until cancelled."""
+        """Check whenever a task has been waiting for `CHECK_INTERVAL`, until cancelled."""
         while True:
             while not (self._waits or self.is_cluster_gone):
                 await self._needed.park()
             oldest = next(iter(self._waits), None)
-            await self._clock.sleep_until(self._clock.now() + PROBE_INTERVAL)
+            await self._clock.sleep_until(self._clock.now() + CHECK_INTERVAL)
             if oldest in self._waits or self.is_cluster_gone:
                 self.is_cluster_gone = not (self.restarts_voter or await self._may_have_quorum())
                 if self.is_cluster_gone:

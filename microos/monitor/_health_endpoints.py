@@ -1,11 +1,11 @@
-"""The health probes for rollouts and load balancers, which describe a whole machine.
+"""The health endpoints for rollouts and load balancers, which describe a whole machine.
 
     ready     May the rollout go on?    Every worker has started and holds its data.
     serving   Can requests succeed?     A worker has started, and the quorum is within reach.
 
-A probe's request reaches an arbitrary worker, which therefore asks the others that share its data
+A request reaches an arbitrary worker, which therefore asks the others that share its data
 directory. Workers that are stopping don't count, because the rest carry on without them. The
-reasons contain no addresses or exception text, because anyone may request a probe.
+reasons contain no addresses or exception text, because anyone may request them.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ STATUS = "microos.worker_status"
 TIMEOUT = 0.4
 """Seconds to wait for the list of siblings, and again for their responses.
 
-Together they stay below one second, which is how long Kubernetes waits for a probe by default.
+Together they stay below one second, which is how long Kubernetes waits for a response by default.
 """
 
 STOPPING = "the node is stopping"
 
 
 class WorkerStatus(msgspec.Struct, frozen=True):
-    """One process's part of the probes. An empty string means that there is no such problem."""
+    """One process's part of the health endpoints. An empty string means no such problem."""
 
     unready: str
     """Why the process isn't ready yet, or no longer."""
@@ -46,8 +46,8 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     """Whether it runs the member of its data directory."""
 
 
-class HealthProbes:
-    """Evaluates the probes. Each returns why it fails, or an empty string if it passes."""
+class HealthEndpoints:
+    """Evaluates the health endpoints. Each returns why it fails, or "" if it passes."""
 
     def __init__(self, kernel: Kernel, reports: HealthReports) -> None:
         self._kernel = kernel

@@ -1,4 +1,4 @@
-"""The HTTP responses of the health probes, which `create_app` and the web frameworks share."""
+"""The HTTP responses of the health endpoints, which `create_app` and the web frameworks share."""
 
 from __future__ import annotations
 
@@ -14,14 +14,16 @@ from microos.http._clients import hide_error
 from microos.http._guard import handle_of_node
 from microos.http._responses import RawResponse, encode
 
-PROBES = ("live", "ready", "serving")
+HEALTH_ENDPOINTS = ("live", "ready", "serving")
 
-PATHS = {f"/microos/health/{probe}": probe for probe in PROBES}
-"""Where an application serves each probe."""
+PATHS = {f"/microos/health/{endpoint}": endpoint for endpoint in HEALTH_ENDPOINTS}
+"""Where an application serves each endpoint."""
 
 
-def run_probe(probe: str, get_node: Callable[[], Any], *, has_details: bool = False) -> RawResponse:
-    """Return a probe's response. This blocks, so call it in a thread.
+def check_health(
+    endpoint: str, get_node: Callable[[], Any], *, has_details: bool = False
+) -> RawResponse:
+    """Return a health endpoint's response. This blocks, so call it in a thread.
 
     Args:
         get_node: Returns the node, which may be a lazy one.
@@ -29,43 +31,43 @@ def run_probe(probe: str, get_node: Callable[[], Any], *, has_details: bool = Fa
     """
     try:
         node = handle_of_node(get_node())
-        problem = _problem(probe, node)
+        problem = _problem(endpoint, node)
     except (MicroosError, RuntimeError) as error:
-        return probe_response(hide_error(error))
+        return health_response(hide_error(error))
     details: dict[str, object] = {}
     if has_details:
         details["node"] = node.name
-    if has_details and probe != "live":
+    if has_details and endpoint != "live":
         # A check's note may be the text of an exception, so it requires authentication.
         details["checks"] = [
             {"service": check.service, "name": check.name, "state": check.state}
             for check in features_of(node).health_reports.readiness().checks
         ]
-    return probe_response(problem, **details)
+    return health_response(problem, **details)
 
 
-def probe_response(problem: str, **details: object) -> RawResponse:
+def health_response(problem: str, **details: object) -> RawResponse:
     content = {"status": "fail" if problem else "pass", "reason": problem, **details}
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     return RawResponse(503 if problem else 200, headers, encode(content))
 
 
-def _problem(probe: str, node: Any) -> str:
+def _problem(endpoint: str, node: Any) -> str:
     features = features_of(node)
     threads = front_ends_of(node).threads
     # Unlike `run`, this raises an error if the node's event loop is blocked.
     if threads.run_now(features.kernel.readiness.failed.is_set):
         return "the node has failed; its log says why"
-    if probe == "live":
+    if endpoint == "live":
         return ""
-    problem: str = threads.run(getattr(features.probes, probe)())
+    problem: str = threads.run(getattr(features.health_endpoints, endpoint)())
     return problem
 
 
-class WsgiProbeMiddleware:
-    """Serves the health probes of a WSGI application under `/microos/health/`.
+class WsgiHealthMiddleware:
+    """Serves the health endpoints of a WSGI application under `/microos/health/`.
 
-    The probes are `live`, `ready` and `serving`. The Flask extension and the Django integration
+    The endpoints are `live`, `ready` and `serving`. The Flask extension and the Django integration
     already include them.
 
     Args:
@@ -74,7 +76,7 @@ class WsgiProbeMiddleware:
 
     Example:
         >>> from wsgiref.simple_server import demo_app
-        >>> application = microos.http.WsgiProbeMiddleware(demo_app)
+        >>> application = microos.http.WsgiHealthMiddleware(demo_app)
     """
 
     def __init__(self, app: Callable[..., Iterable[bytes]], node: Any = None) -> None:
@@ -84,11 +86,11 @@ class WsgiProbeMiddleware:
     def __call__(
         self, environment: dict[str, Any], start_response: Callable[..., object]
     ) -> Iterable[bytes]:
-        """Respond to a probe, or pass the request on to the application."""
-        probe = PATHS.get(environment.get("PATH_INFO", ""))
-        if probe is None:
+        """Respond for a health endpoint, or pass the request on to the application."""
+        endpoint = PATHS.get(environment.get("PATH_INFO", ""))
+        if endpoint is None:
             return self._app(environment, start_response)
-        found = run_probe(probe, lambda: self._node or blocking.current_node())
+        found = check_health(endpoint, lambda: self._node or blocking.current_node())
         status = HTTPStatus(found.status)
         headers = [*found.headers.items(), ("Content-Length", str(len(found.body)))]
         start_response(f"{status.value} {status.phrase}", headers)
