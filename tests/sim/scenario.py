@@ -16,11 +16,14 @@ from microos.service._service import Service
 from microos.settings import GossipSettings, Settings
 from microos.testing._sim import cluster as simulated
 from microos.testing._sim.cluster import SCENARIO_TIMEOUT
+from microos.testing._sim.machine import PORT
 from microos.testing._sim.memory_network import Bottleneck, MemoryHost
 from microos.testing._sim.network import FaultProfile
 from tests.sim.checkers.cluster import ClusterChecks, ObservedEvent
 from tests.sim.packets import Captured, kinds_in
 from tests.sim.rings import sharing_placement
+
+__all__ = ["Bounds", "Cluster", "FaultProfile", "run_cluster"]
 
 
 class Bounds(msgspec.Struct, frozen=True):
@@ -74,6 +77,10 @@ class Cluster(simulated.Cluster):
         for number, zone in enumerate(self.zones):
             found.setdefault(region_of(zone), []).append(number)
         return found
+
+    def address_of(self, number: int) -> str:
+        """Return the `HOST:PORT` on which a machine's node listens, even before it has started."""
+        return f"{self.machines[number].ip}:{PORT}"
 
     def outside_host(self, name: str = "client") -> MemoryHost:
         """Return a network host that is not a member of the cluster."""

@@ -1,13 +1,27 @@
-"""Preset-only values for tests that can't call `tune` themselves."""
+"""Changes what users can't configure: preset-only settings and built-in limits."""
+
+from __future__ import annotations
 
 import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from microos._base import limits
 from microos.settings import Settings
 from microos.settings._settings import tune
+
+if TYPE_CHECKING:
+    import pytest
+
+__all__ = ["patient_preset", "set_limits", "tune", "tuned_environment"]
+
+
+def set_limits(monkeypatch: pytest.MonkeyPatch, **values: int) -> None:
+    """Change built-in limits until the test ends, so that a small workload reaches them."""
+    for name, value in values.items():
+        monkeypatch.setattr(limits, name, value)
 
 
 def tuned_environment(values: Mapping[str, Any]) -> dict[str, str]:

@@ -8,6 +8,7 @@ simulated: `cluster[0]` is a real `Node`, just like one returned by `microos.ope
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import chain, permutations, product
 from pathlib import Path
@@ -16,12 +17,17 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
+from microos._admin.operations import operations
+from microos._admin.output import to_jsonable
+from microos._admin.registry import AdminCaller
 from microos._execution.portal.front_ends import AdapterFactory, same_loop_adapter
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._startup.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
-from microos._telemetry.log_record import kind_of
+from microos._telemetry.log_record import DiagnosticConverter, kind_of
+from microos.log._recent import LogLine
+from microos.ring.ring import seed_of, slot_of
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.settings._settings import uses_tokens
@@ -86,6 +92,7 @@ class ClusterMachine(NodeMachine):
         """Creates the adapter for event handlers and leader tasks at this machine's next start."""
         self.changes: dict[str, Any] = {}
         """This machine's setting overrides, which take effect at its next start."""
+        self._converter = DiagnosticConverter()
 
     def sync_time(self) -> int:
         return self.sync_ns // 4 + exponential(self.chance.getrandbits(64), self.sync_ns)
@@ -109,6 +116,13 @@ class ClusterMachine(NodeMachine):
         sim.sometimes(f"{source}.{kind}")
         sim.trace("note", self.name, kind)
         self.cluster._record(self.number, boot, source, what)
+        record = self._converter.record_of(source, what)
+        if record is not None:
+            time = self.machine_clock.wall()
+            line = LogLine(
+                time, record.level, "microos", record.event, record.fields, node=self.name
+            )
+            self.cluster._log.append(line)
 
     async def live(self, process: SimulatedProcess) -> None:
         """Run a node until `stop` is set or the process is killed."""
@@ -197,6 +211,7 @@ class Cluster(AccountAccess):
         self._seeds = tuple(f"{m.ip}:{PORT}" for m in self._machines[:seeds])
         self._departed: dict[str, None] = {}
         """The IDs of the nodes that left cleanly and haven't rejoined."""
+        self._log: list[LogLine] = []
         self._error: Exception | None = None
         self._first = nodes if first is None else first
         self._nursery: trio.Nursery | None = None
@@ -342,6 +357,119 @@ class Cluster(AccountAccess):
         ]
         assert leaders, "no running node is the leader"
         return max(leaders, key=lambda number: self[number].statistics().raft_term)
+
+    # Inspection.
+
+    async def ask(
+        self,
+        number: int,
+        operation: str,
+        /,
+        *,
+        timeout: float = 5.0,
+        token: str = "",
+        **arguments: Any,
+    ) -> Any:
+        """Run an admin operation on a node, as the `microos` command would, and return its result.
+
+        The request doesn't cross the network, so it also works during a partition.
+
+        Args:
+            number: The machine number.
+            operation: The operation's name, such as `status` or `config.get`.
+            timeout: Seconds that the operation may take. Defaults to 5.
+            token: The caller's access token. By default, the caller is anonymous.
+            arguments: The operation's arguments.
+
+        Returns:
+            The result, converted to JSON types. For a streaming operation, this is a list of all
+            items, so the stream must be finite.
+
+        Raises:
+            ValueError: If there is no such operation.
+            MicroosError: If the operation fails or is denied.
+        """
+        declared = operations().get(operation)
+        if declared is None:
+            raise ValueError(
+                f"there is no admin operation {operation!r}; choose one of "
+                f"{', '.join(sorted(operations()))}"
+            )
+        items: list[Any] = []
+
+        async def collect(item: Any) -> None:
+            items.append(item)
+
+        node = self[number]
+        kernel = features_of(node).kernel
+        caller = AdminCaller(node, kernel.runtime.clock, kernel.access, timeout, token, collect)
+        try:
+            result = await declared.invoke(caller, arguments)
+        finally:
+            if caller.after_response is not None:
+                caller.after_response()
+        return to_jsonable(items if declared.is_stream else result)
+
+    def logged(self, *events: str) -> list[LogLine]:
+        """Return the lines that microos itself has logged on all machines, oldest first.
+
+        Unlike `node.logs.read`, this includes the lines of nodes that have stopped or crashed.
+
+        Args:
+            events: Event names such as `gossip.died`, in which `*` matches any text. By default,
+                all lines are returned.
+        """
+        patterns = events or ("*",)
+        return [
+            line
+            for line in self._log
+            if any(fnmatchcase(line.text, pattern) for pattern in patterns)
+        ]
+
+    def wall_clock(self, number: int) -> float:
+        """Return the Unix time on a machine's clock, against which `at=` arguments are measured.
+
+        Args:
+            number: The machine number.
+        """
+        return self._machines[number].machine_clock.wall()
+
+    def monotonic_clock(self, number: int) -> float:
+        """Return a machine's monotonic time in seconds, against which `Call.deadline` is measured.
+
+        Args:
+            number: The machine number.
+        """
+        return self._machines[number].machine_clock.now()
+
+    def followed(self, number: int) -> int | None:
+        """Return the machine number of the member that streams the cluster's state to a client.
+
+        Args:
+            number: The machine number of a client or an observer.
+
+        Returns:
+            None if the node isn't following anyone, or has a log of its own.
+        """
+        node_id = features_of(self[number]).kernel.log.followed
+        for machine in self._machines:
+            if machine.node is not None and machine.node.id == node_id:
+                return machine.number
+        return None
+
+    def replica_owners(self, bucket: str, key: str) -> list[int]:
+        """Return the numbers of the running machines that own a key's replicas, primary first.
+
+        The answer comes from the first running node, whose ring may lag behind during a partition.
+
+        Args:
+            bucket: The name of a bucket in the in-memory store.
+            key: The key, which doesn't have to exist.
+        """
+        running = {m.node.id: m.number for m in self._machines if m.running and m.node is not None}
+        ring, _ = features_of(self.nodes[0]).kernel.ring.current()
+        owners = ring.current(slot_of(seed_of(bucket), key.encode()))
+        return [running[owner.node_id] for owner in owners if owner.node_id in running]
 
     # Fault injection.
 
