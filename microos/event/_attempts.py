@@ -130,7 +130,9 @@ class Attempt(BatchJob):
             arguments = (value, record.topic)
         elif subscriber.takes_event:
             arguments = (value, build_event(record, self.stored.position, None, self.number))
-        return (msgspec.json.encode(arguments), JSON) if is_json else (encode(arguments), 0)
+        if is_json:
+            return msgspec.json.encode(arguments), JSON
+        return encode(arguments), 0
 
     def _on_start(self) -> None:
         if not self._leave_queue():
@@ -238,7 +240,10 @@ class AttemptRunner:
     async def _wait_for_deadline(self) -> None:
         # All attempts have the same timeout, so one that starts while this sleeps can't be due any
         # earlier. A single timer therefore serves them all, and it never has to be moved.
-        while not (deadlines := [each.deadline for each in self._running if not each.is_cancelled]):
+        while True:
+            deadlines = [each.deadline for each in self._running if not each.is_cancelled]
+            if deadlines:
+                break
             await self._has_attempts.park()
         await self._clock.sleep_until(min(deadlines))
 
@@ -248,6 +253,7 @@ class AttemptRunner:
         for attempt in self._running:
             if attempt.deadline > now or attempt.is_cancelled:
                 continue
+            # An attempt that has finished in time may still be waiting to be returned.
             if not attempt.has_succeeded and attempt.error is None:
                 attempt.has_timed_out = True
                 if attempt.withdraw():
@@ -293,6 +299,7 @@ class AttemptRunner:
             self._outcomes.handled(handled)
 
     async def _report_failure(self, _: trio.CancelScope, attempt: Attempt) -> None:
+        """Report an attempt that didn't succeed, once its handler has exited."""
         await trio.lowlevel.checkpoint_if_cancelled()  # The membership's end isn't a failure.
         error = attempt.error
         if error is not None and not isinstance(error, MicroosError):
@@ -303,6 +310,7 @@ class AttemptRunner:
             error = UnavailableError(f"{self.declared.name} was cancelled")
         elif not attempt.is_withdrawn:
             self._log(attempt, error)
+        # A cancelled handler's thread may still be running, and the retry must not overlap with it.
         await attempt.wait_ended()
         if attempt.was_interrupted:
             # The application is probably exiting. Wait for the shutdown to begin, so that the
@@ -311,8 +319,10 @@ class AttemptRunner:
             with self._leases.stopping.cancels():
                 await self._clock.sleep_until(until)
         if self._all_returned is not None:
-            return
+            return  # The membership has ended meanwhile.
         self._settle(attempt)
+        # Neither an attempt that never reached the handler nor one that the shutdown may have
+        # broken counts toward the retry limit.
         if attempt.withdraw() or self._leases.stopping.is_reached:
             self._outcomes.not_started(attempt.stored)
         else:

@@ -46,7 +46,8 @@ class EventFilter(msgspec.Struct, frozen=True, array_like=True):
     @property
     def needs_record(self) -> bool:
         """Whether matching requires decoding each record, because the chunk index isn't enough."""
-        return bool(self.key or self.origin or self.metadata or self.since > 0 or self.until < inf)
+        has_time_range = self.since > 0 or self.until < inf
+        return has_time_range or bool(self.key or self.origin or self.metadata)
 
     def matches_record(self, record: EventRecord) -> bool:
         """Return whether a record matches, assuming that its topic and partition already do."""
@@ -109,27 +110,34 @@ class EventChunk:
 
     def select(self, event_filter: EventFilter, indexes: range) -> Iterator[StoredEvent]:
         """Yield the events at `indexes` that match the filter."""
-        matches = [event_filter.matches_topic(topic) for topic in self.topics]
-        if not any(matches) or not event_filter.partitions:
+        # Each topic is examined only once. These two lists are indexed by topic number.
+        topic_is_wanted = [event_filter.matches_topic(topic) for topic in self.topics]
+        if not any(topic_is_wanted) or not event_filter.partitions:
             return
-        key = key_hash(event_filter.key, 0) if event_filter.key else None
-        partitions, needs_record = event_filter.partitions, event_filter.needs_record
-        numbers, keys = self._numbers, self._keys
-        after = [
-            event_filter.platform_after * topic.startswith(PLATFORM_PREFIX) for topic in self.topics
+        skip_until = [
+            event_filter.platform_after if topic.startswith(PLATFORM_PREFIX) else 0
+            for topic in self.topics
         ]
+        wanted_key = key_hash(event_filter.key, 0) if event_filter.key else None
+        partition_mask = event_filter.partitions
+        needs_record = event_filter.needs_record
+        topic_numbers = self._numbers
         for i in indexes:
-            if (
-                matches[numbers[i]]
-                and (key is None or keys[i] == key)
-                and partitions >> keys[i] % PARTITIONS & 1
-                and self._positions[i] > after[numbers[i]]
-                and not (
-                    needs_record
-                    and not event_filter.matches_record(decode_record(self._records[i]))
-                )
-            ):
-                yield StoredEvent(self._positions[i], keys[i], self._records[i])
+            topic_number = topic_numbers[i]
+            if not topic_is_wanted[topic_number]:
+                continue
+            key = self._keys[i]
+            if wanted_key is not None and key != wanted_key:
+                continue
+            if not (partition_mask >> (key % PARTITIONS)) & 1:
+                continue
+            position = self._positions[i]
+            if position <= skip_until[topic_number]:
+                continue
+            # Decoding is the expensive test, so it comes last. It also catches hash collisions.
+            if needs_record and not event_filter.matches_record(decode_record(self._records[i])):
+                continue
+            yield StoredEvent(position, key, self._records[i])
 
     def encode(self) -> bytes:
         """Return the contents of the chunk's file. The encoding is deterministic."""
@@ -161,7 +169,8 @@ def decode_chunk(data: bytes) -> EventChunk:
     chunk._records = file.records
     chunk.topics = {topic: number for number, topic in enumerate(file.topics)}
     chunk.size = sum(map(len, file.records))
-    counts = {len(column) for column in (file.positions, file.numbers, file.keys, file.records)}
-    if len(counts) > 1 or max(file.numbers, default=-1) >= len(file.topics):
+    lengths = {len(column) for column in (file.positions, file.numbers, file.keys, file.records)}
+    has_unknown_topic = max(file.numbers, default=-1) >= len(file.topics)
+    if len(lengths) > 1 or has_unknown_topic:
         raise RemoteProtocolError("malformed event chunk: incomplete index")
     return chunk

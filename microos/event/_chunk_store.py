@@ -55,7 +55,8 @@ class ChunkStore:
 
     def assigned(self) -> list[ClosedChunk]:
         """Return the chunks that this node is responsible for storing, newest first."""
-        chunks, size = [], 0
+        chunks = []
+        size = 0
         for closed in reversed(self._state_machine.closed):
             size += closed.size
             if size > limits.EVENTS_IN_MEMORY and not self._state_machine.keeps_files:

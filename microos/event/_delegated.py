@@ -123,8 +123,10 @@ class DelegatedOperations:
 
     async def publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
         """Have a member copy an event to its dead letter topic, like `_copy_event`."""
-        stored, reason = letter.stored, letter.reason[: limits.EVENT_STRING_LENGTH]
-        topic, partition = decode_record(stored.record).topic, stored.key % PARTITIONS
+        stored = letter.stored
+        reason = letter.reason[: limits.EVENT_STRING_LENGTH]
+        topic = decode_record(stored.record).topic
+        partition = stored.key % PARTITIONS
         request = _DeadLetterRequest(
             group, topic, stored.position, partition, letter.attempts, reason
         )
@@ -160,11 +162,13 @@ class DelegatedOperations:
     async def _copy_event(self, request: _DeadLetterRequest) -> int:
         """Publish a dead letter, and return its position, or 0 if there is no such event."""
         if self._broker is not None and request.position >= BROKER_POSITIONS:
-            events = (*(await self._broker.fetch([(request.topic, request.position)])).values(),)
+            by_position = await self._broker.fetch([(request.topic, request.position)])
+            events = tuple(by_position.values())
         else:
             event_filter = EventFilter((request.topic,), 1 << request.partition)
-            after, now = request.position - 1, self._clock.now()
-            events = (await self._store.read(after, event_filter, until=now)).events
+            after = request.position - 1
+            page = await self._store.read(after, event_filter, until=self._clock.now())
+            events = page.events
         if not events or events[0].position != request.position:
             return 0
         letter = DeadLetter(events[0], request.attempts, request.reason)
@@ -176,10 +180,10 @@ class DelegatedOperations:
 
     def visible_groups(self, groups: list[GroupInfo]) -> list[GroupInfo]:
         """Return the current actor's own groups, and those whose topics it may read."""
-        access, known = self._access, self._state_machine.groups
-        return [
-            group
-            for group in groups
-            if (group.name in known and access.runs(known[group.name].service))
-            or all(may_see(access, pattern) for pattern in group.patterns)
-        ]
+        return [group for group in groups if self._is_visible(group)]
+
+    def _is_visible(self, info: GroupInfo) -> bool:
+        group = self._state_machine.groups.get(info.name)
+        if group is not None and self._access.runs(group.service):
+            return True
+        return all(may_see(self._access, pattern) for pattern in info.patterns)

@@ -37,7 +37,8 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos.event._group_state_machine import Intervention, PartitionProgress, UnackedEvent
+from microos.event._group_commands import PartitionProgress, UnackedEvent
+from microos.event._group_failures import Intervention
 from microos.event._record import (
     FAILED_ATTEMPTS,
     FAILED_GROUP,
@@ -142,6 +143,21 @@ class _PendingEvent(msgspec.Struct, eq=False, gc=False):
     def is_suspect(self) -> bool:
         return self.crashes >= SUSPECT_CRASHES
 
+    def inherit(self, unacked: UnackedEvent) -> None:
+        """Continue from what the partition's previous owner committed about this event."""
+        self.attempts = unacked.attempts
+        # An event that is still listed as in flight was interrupted by a crash.
+        self.crashes = unacked.crashes + 1 if unacked.is_running else unacked.crashes
+        if self.crashes > SUSPECT_CRASHES:
+            # The process crashed while this event ran in isolation, so count the earlier crashes
+            # as attempts too.
+            self.attempts = max(self.attempts, self.crashes)
+        if self.crashes:
+            self.needs_announcing = True
+            self.reason = "the process crashed on every attempt to handle the event"
+        else:
+            self.reason = "the consumer left the group after failing to handle the event"
+
 
 class _PartitionCursor(msgspec.Struct, eq=False):
     number: int
@@ -173,6 +189,14 @@ class _PartitionCursor(msgspec.Struct, eq=False):
     """Whether the partition must be released once its running handlers have finished."""
     has_progress: bool = False
     """Whether there is uncommitted progress."""
+
+    def has_doubtful_events(self) -> bool:
+        """Return whether any event that a crash has left in doubt is still unread or pending."""
+        if self.doubtful:
+            read_until = min((self.position, *self.lagging.values()))
+            if read_until < self.doubtful or self.inherited:
+                return True
+        return self.doubted > 0 and any(event.is_doubtful for event in self.pending.values())
 
 
 class ConsumerCore:
@@ -249,12 +273,12 @@ class ConsumerCore:
         inherited = {event.position: event for event in progress.pending}
         doubtful = end if progress.crashes else 0
         partition = _PartitionCursor(
-            progress.partition,
-            progress.position,
-            inherited,
-            dict(progress.lagging),
-            doubtful,
-            progress.crashes,
+            number=progress.partition,
+            position=progress.position,
+            inherited=inherited,
+            lagging=dict(progress.lagging),
+            doubtful=doubtful,
+            crashes=progress.crashes,
             listed_until=progress.position,
         )
         self._partitions[partition.number] = self._out_of_step[partition.number] = partition
@@ -295,33 +319,44 @@ class ConsumerCore:
         if self._is_read_paused:
             return None
         if self._bytes >= limits.EVENTS_PENDING_BYTES:
-            for each in self._partitions.values():
-                self._leave_step(each)
+            # No partition can accept an event, and those in step would be read regardless.
+            for partition in self._partitions.values():
+                self._leave_step(partition)
         self._read_omits_partition = False
         starts = []
-        partitions = 0
-        for each in list(self._out_of_step.values()):
+        mask = 0
+        for partition in list(self._out_of_step.values()):
             # `read_until` only advances partitions whose `is_read` flag is set here.
-            each.is_read = self._can_read(each)
-            if not each.is_read:
+            partition.is_read = self._can_read(partition)
+            if partition.is_read:
+                mask |= 1 << partition.number
+                starts.append(self._plan_read(partition))
+            else:
                 self._read_omits_partition = True
-                continue
-            partitions |= 1 << each.number
-            starts.append(each.position)
-            if each.lagging:
-                each.rereading = {key for key in each.lagging if self._needs_more(key)}
-                starts += [until for key, until in each.lagging.items() if key in each.rereading]
-            if each.inherited:
-                starts.append(min(each.inherited) - 1)
-            if not each.lagging and not each.inherited:
-                self._try_to_fall_in_step(each)
         if self._in_step:
+            mask |= self._in_step
             starts.append(self._shared_position)
-        return (min(starts), partitions | self._in_step) if starts else None
+        if not starts:
+            return None
+        return min(starts), mask
+
+    def _plan_read(self, partition: _PartitionCursor) -> int:
+        """Choose what a partition rereads, and return the position after which to read it."""
+        start = partition.position
+        if partition.lagging:
+            partition.rereading = {key for key in partition.lagging if self._needs_more(key)}
+            for key in partition.rereading:
+                start = min(start, partition.lagging[key])
+        if partition.inherited:
+            start = min(start, min(partition.inherited) - 1)
+        if not partition.lagging and not partition.inherited:
+            self._try_to_fall_in_step(partition)
+        return start
 
     def _try_to_fall_in_step(self, partition: _PartitionCursor) -> None:
         if not self._in_step:
             self._shared_position = partition.position
+        # A partition that is behind would skip the events up to the shared position.
         if partition.position == self._shared_position:
             del self._out_of_step[partition.number]
             self._in_step |= 1 << partition.number
@@ -385,14 +420,16 @@ class ConsumerCore:
         if is_new and is_lagging and stored.key not in partition.rereading:
             return  # Earlier events with this key must be read first.
         if not is_new and stored.position not in partition.inherited:
-            return
+            return  # The read started earlier for the sake of another partition or key.
         if not self._can_read(partition):
+            # The partition has filled up. It sits out the rest of this read, and resumes here.
             self._leave_step(partition)
             self._advance(partition, stored.position - 1)
             partition.is_read = False
             self._read_omits_partition = True
             return
         if is_new and self._key_capacity(stored.key) <= 0:
+            # Only this key is full or blocked. It falls behind, so that the others can go on.
             self._leave_step(partition)
             partition.lagging.setdefault(stored.key, stored.position - 1)
             partition.rereading.discard(stored.key)
@@ -407,25 +444,10 @@ class ConsumerCore:
             partition.position = stored.position
         event = _PendingEvent(stored)
         if stored.position <= partition.doubtful:
-            event.is_doubtful = True
-            partition.doubted += 1
-            event.needs_announcing = partition.crashes > 1 or partition.doubted <= ANNOUNCED_EVENTS
-            if partition.doubted >= DOUBTFUL_EVENTS:
-                partition.doubtful = 0
-        known = partition.inherited.pop(stored.position, None)
-        if known is not None:
-            event.attempts = known.attempts
-            event.crashes = known.crashes + known.is_running
-            event.needs_announcing |= event.crashes > 0
-            if event.crashes > SUSPECT_CRASHES:
-                # The process crashed while this event ran in isolation, so count the earlier
-                # crashes as attempts too.
-                event.attempts = max(event.attempts, event.crashes)
-            event.reason = (
-                "the process crashed on every attempt to handle the event"
-                if event.crashes
-                else "the consumer left the group after failing to handle the event"
-            )
+            self._doubt(partition, event)
+        unacked = partition.inherited.pop(stored.position, None)
+        if unacked is not None:
+            event.inherit(unacked)
         partition.pending[stored.position] = event
         partition.has_progress = True
         self._pending_count += 1
@@ -436,6 +458,15 @@ class ConsumerCore:
         else:
             self._queues[name] = deque((event,))
             self._enqueue(event)
+
+    @staticmethod
+    def _doubt(partition: _PartitionCursor, event: _PendingEvent) -> None:
+        """Mark an event that the partition's previous owner may have started before it crashed."""
+        event.is_doubtful = True
+        partition.doubted += 1
+        event.needs_announcing = partition.crashes > 1 or partition.doubted <= ANNOUNCED_EVENTS
+        if partition.doubted >= DOUBTFUL_EVENTS:
+            partition.doubtful = 0
 
     def read_until(self, position: int) -> None:
         """Record that every event up to `position` has been offered."""
@@ -498,30 +529,33 @@ class ConsumerCore:
             interventions: Identifies the events whose backoff an operator has cut short.
         """
         if interventions:
-            for i, (_, position, event) in enumerate(self._delayed):
-                if position in interventions and event.attempts <= interventions[position].attempts:
-                    self._delayed[i] = now, position, event
-            heapify(self._delayed)
+            self._cut_backoffs_short(now, interventions)
         while self._delayed and self._delayed[0][0] <= now:
-            event = heappop(self._delayed)[2]
+            _, _, event = heappop(self._delayed)
             event.due = -inf
             self._enqueue(event)
         work: list[EventDelivery | DeadLetter] = []
-        dead, self._dead = self._dead, []
-        work += [
-            DeadLetter(event.stored, event.attempts, event.reason)
-            for event in dead
-            if self._mark_running(event)
-        ]
-        begins, self._startable = self._startable, []
-        for event in begins:
+        for event in self._dead:
+            if not self._mark_running(event):
+                continue  # The partition's next owner will take care of it.
+            work.append(DeadLetter(event.stored, event.attempts, event.reason))
+        self._dead.clear()
+        for event in self._startable:
             self._deliver(event, work)
+        self._startable.clear()
         # Reserve handler capacity for events whose attempt must be committed before delivery.
         # Otherwise, a backlog would starve them.
         wanted = len(work) + self._free_capacity - len(self._doubtful)
         while self._ready and len(work) < wanted:
             self._deliver(self._ready.popleft(), work)
         return work
+
+    def _cut_backoffs_short(self, now: float, interventions: Mapping[int, Intervention]) -> None:
+        for i, (_, position, event) in enumerate(self._delayed):
+            request = interventions.get(position)
+            if request is not None and event.attempts <= request.attempts:
+                self._delayed[i] = (now, position, event)
+        heapify(self._delayed)
 
     @property
     def is_isolating(self) -> bool:
@@ -570,6 +604,8 @@ class ConsumerCore:
             del self._queues[name]
         key = stored.key
         if key in partition.lagging and key not in partition.rereading and self._needs_more(key):
+            # The key is ready to catch up, but the read in progress may block for a long time.
+            # This makes `waits_for_read` true, so that the driver starts another.
             partition.is_read = False
             self._read_omits_partition = True
 
@@ -583,6 +619,7 @@ class ConsumerCore:
         """
         partition, event = self._mark_finished(stored)
         event.reason = reason
+        # The process has survived this attempt, which clears the event of any suspicion.
         event.crashes = 0
         event.is_doubtful = event.needs_announcing = False
         if permanent:
@@ -650,23 +687,23 @@ class ConsumerCore:
             queued: The positions of the deliveries that haven't reached their handler yet.
         """
         if self._suspects and self._can_announce:
-            self._suspect = heappop(self._suspects)[2]
+            _, _, self._suspect = heappop(self._suspects)
             self._announce(self._suspect)
         while self._doubtful and self._can_announce:
             self._announce(self._doubtful.popleft())
         self._commits += 1
         includes_idle = self._commits % IDLE_COMMIT_PERIOD == 0
         progress = []
-        for each in list(self._partitions.values()):
-            releases = each.is_revoked and not each.running
-            if each.has_progress or releases or includes_idle:
-                progress.append(self._progress(each, queued, releases=releases))
+        for partition in list(self._partitions.values()):
+            releases = partition.is_revoked and not partition.running
+            if partition.has_progress or releases or includes_idle:
+                progress.append(self._progress(partition, queued, releases=releases))
                 # Queued events can start running at any time, so include them in the next commit
                 # too.
-                each.has_progress = not each.pending.keys().isdisjoint(queued)
+                partition.has_progress = not partition.pending.keys().isdisjoint(queued)
             if releases:
-                self._drop(each)
-                self._releasing |= {each.number}
+                self._drop(partition)
+                self._releasing |= {partition.number}
         return tuple(progress)
 
     def _announce(self, event: _PendingEvent) -> None:
@@ -679,33 +716,34 @@ class ConsumerCore:
     def _progress(
         self, partition: _PartitionCursor, queued: Collection[int], *, releases: bool
     ) -> PartitionProgress:
+        """Return a partition's offset, with the unacknowledged events up to that offset."""
         self._update_position(partition)
-        partition.listed_until = until = self._commit_position(partition)
+        until = self._commit_position(partition)
+        partition.listed_until = until
         events = []
         for position in [each for each in partition.pending if each <= until]:
             event = partition.pending[position]
             is_in_flight = event.is_running or (event.is_announced and not releases)
             attempts = event.attempts
             if self.is_leaving:
-                attempts, is_in_flight = max(0, attempts - event.is_running), False
-            elif not event.is_suspect:
-                attempts -= position in queued
-            elif is_in_flight and not event.is_running:
-                # Count the attempt in advance, since a crash would prevent any later commit.
-                attempts += 1
+                # If the process is killed while it stops, the event isn't to blame (see `leave`).
+                is_in_flight = False
+                if event.is_running:
+                    attempts = max(0, attempts - 1)
+            elif event.is_suspect:
+                if is_in_flight and not event.is_running:
+                    # Count the attempt in advance, since a crash would prevent any later commit.
+                    attempts += 1
+            elif position in queued:
+                attempts -= 1  # The latest attempt hasn't reached the handler yet.
             events.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
-        is_doubtful = (
-            min((partition.position, *partition.lagging.values())) < partition.doubtful
-            or (partition.doubtful > 0 and bool(partition.inherited))
-            or (partition.doubted > 0 and any(e.is_doubtful for e in partition.pending.values()))
-        )
         return PartitionProgress(
-            partition.number,
-            until,
-            (*partition.inherited.values(), *events),
-            partition.crashes if is_doubtful else 0,
-            releases,
-            tuple(partition.lagging.items()),
+            partition=partition.number,
+            position=until,
+            pending=(*partition.inherited.values(), *events),
+            crashes=partition.crashes if partition.has_doubtful_events() else 0,
+            releases=releases,
+            lagging=tuple(partition.lagging.items()),
         )
 
     def _commit_position(self, partition: _PartitionCursor) -> int:
@@ -743,8 +781,10 @@ class ConsumerCore:
         self._dead = list(filter(stays, self._dead))
         self._announced = list(filter(stays, self._announced))
         self._startable = list(filter(stays, self._startable))
-        self._suspects = [each for each in self._suspects if stays(each[2])]
-        self._delayed = [each for each in self._delayed if stays(each[2])]
+        self._suspects = [
+            (attempts, at, event) for attempts, at, event in self._suspects if stays(event)
+        ]
+        self._delayed = [(due, at, event) for due, at, event in self._delayed if stays(event)]
         heapify(self._suspects)
         heapify(self._delayed)
         if not stays(self._suspect):

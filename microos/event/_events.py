@@ -9,8 +9,7 @@ subscribers (`event/_transient.py`) and at least once to each consumer group
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from itertools import accumulate
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Any, TypeVar, overload
 
@@ -23,16 +22,17 @@ from microos._values import UNTYPED
 from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
 from microos.event._delegated import GroupInfo
-from microos.event._group_state_machine import DeleteGroup, FailingAction, GroupStateMachine
+from microos.event._group_commands import DeleteGroup, FailingAction
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._parts import EventParts
 from microos.event._reader import PageIterator
 from microos.event._record import (
     Event,
     FailedEvent,
+    StoredEvent,
     decode_event,
 )
 from microos.event._state_machine import Retention, SetRetention
-from microos.event._store import EventPage
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     check_patterns,
@@ -294,24 +294,24 @@ class Events(Handle):
         for name, number in (("limit", limit), ("offset", offset), ("after", after or 0)):
             require_count(name, number)
         event_filter = EventFilter(
-            (topic,), key=key, origin=origin, since=since, until=until or float("inf")
+            (topic,), key=key, origin=origin, since=since, until=until or inf
         )
         with self._parts.read_timeout("search", timeout):
             if after is not None and (offset or reverse):
                 raise ValueError("search: `after` cannot be combined with `offset` or `reverse`")
             if broker := self._reads.broker_for(event_filter, after):
-                found = await broker.search(event_filter, offset + limit, reverse=reverse)
-                sizes = accumulate(len(each.record) for each in found[offset:])
-                limit = min(limit, 1 + sum(size < limits.RPC_BODY_MAX // 2 for size in sizes))
-                page = EventPage(tuple(found[offset:]), 0)
+                matches = await broker.search(event_filter, offset + limit, reverse=reverse)
+                events = _truncate_by_size(matches[offset:])
             elif after is None:
                 page = await self._store.search(
                     event_filter, limit=limit, offset=offset, reverse=reverse
                 )
                 self._reads.report_missing(page, event_filter)
+                events = page.events
             else:
                 page = await self._reads.read(after, event_filter)
-        return [decode_event(each, UNTYPED) for each in self._reads.readable(page.events[:limit])]
+                events = page.events
+        return [decode_event(each, UNTYPED) for each in self._reads.readable(events[:limit])]
 
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
         """Return every retained event with the given key, across topics and in log order.
@@ -336,10 +336,10 @@ class Events(Handle):
         with self._parts.read_timeout("chain", timeout):
             if self._broker is None:
                 pages = PageIterator(self._reads, event_filter)
-                found = [stored async for page in pages for stored in page]
+                events = [stored async for page in pages for stored in page]
             else:
-                found = await self._broker.search(event_filter, 1 << 62)
-        return [decode_event(each, UNTYPED) for each in self._reads.readable(found)]
+                events = await self._broker.search(event_filter, count=1 << 62)  # No limit.
+        return [decode_event(each, UNTYPED) for each in self._reads.readable(events)]
 
     # Consumer groups and retention.
 
@@ -376,18 +376,20 @@ class Events(Handle):
             NoQuorumError: If there is no leader, so nothing was deleted.
             UncertainError: If the group may or may not have been deleted.
         """
-        found = next((each for each in await self.groups() if each.name == group), None)
-        if found is None:
+        info = next((each for each in await self.groups() if each.name == group), None)
+        if info is None:
             raise RejectedError(
                 f"consumer group {group!r} does not exist, or you may not read its topics; check "
                 "`microos event groups` and `microos policy list`"
             )
-        if not self._kernel.local.is_untrusted:
+        if (
+            not self._kernel.local.is_untrusted
+        ):  # A member authorizes an untrusted client's command.
             self._parts.consumer_groups.state_machine.authorize_deletion(group, self._access)
         change = MultiStepChange()
-        if self._broker is not None and not found.consumers:
+        if self._broker is not None and not info.consumers:
             # The offsets go first, because only a listed group can be deleted again.
-            if not self._access.runs(found.service):
+            if not self._access.runs(info.service):
                 self._access.require_scope("event.delete_group", "microos:event:write")
             await self._broker.delete_group(group)
             change.progress = f"the offsets of consumer group {group!r} were deleted"
@@ -427,25 +429,44 @@ class Events(Handle):
             NoQuorumError: If there is no leader, so nothing was changed.
             UncertainError: If the change may or may not have been applied.
         """
-        if seconds is not None:
-            require_seconds("seconds", seconds)
-        if size is not None:
-            require_count("size", size)
-        for value in (seconds, size):
-            # Other systems treat 0 as unlimited, but here it would remove every event.
-            if value is not None and not 1 <= value < 1 << 62:
-                raise ValueError(f"retention: `seconds` and `size` must be at least 1, got {value}")
-        for topic, quota in (quotas or {}).items():
-            check_topic(topic)
-            require_count(f"the quota for {topic!r}", quota)
-            if quota >= 1 << 62:
-                raise ValueError(f"retention: the quota for {topic!r} is too large: {quota}")
-        command = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
-        if command != SetRetention():
+        command = _retention_command(seconds, size, quotas or {})
+        if command != SetRetention():  # An empty command only reads the policy.
             command.authorize(self._access)
-        if self._broker is not None and any(map(is_broker_topic, quotas or ())):
+        if self._broker is not None and any(map(is_broker_topic, command.quotas)):
             raise RejectedError(
                 f"event.backend: topic quotas are not supported by {self._broker.name}; configure "
                 "the topic's retention there instead"
             )
         return await self._store.set_retention(command, timeout=timeout)
+
+
+def _retention_command(
+    seconds: float | None, size: int | None, quotas: Mapping[str, int]
+) -> SetRetention:
+    """Validate the arguments of `Events.retention`."""
+    too_large = 1 << 62  # The state machine couldn't decode the command.
+    if seconds is not None:
+        require_seconds("seconds", seconds)
+    if size is not None:
+        require_count("size", size)
+    for value in (seconds, size):
+        # Other systems treat 0 as unlimited, but here it would remove every event.
+        if value is not None and not 1 <= value < too_large:
+            raise ValueError(f"retention: `seconds` and `size` must be at least 1, got {value}")
+    for topic, quota in quotas.items():
+        check_topic(topic)
+        require_count(f"the quota for {topic!r}", quota)
+        if quota >= too_large:
+            raise ValueError(f"retention: the quota for {topic!r} is too large: {quota}")
+    whole_seconds = None if seconds is None else int(seconds)
+    return SetRetention(whole_seconds, size, dict(quotas))
+
+
+def _truncate_by_size(events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
+    """Cut a broker's search result off at the same size as the event log does."""
+    size = 0
+    for count, stored in enumerate(events, start=1):
+        size += len(stored.record)
+        if size >= limits.RPC_BODY_MAX // 2:
+            return events[:count]
+    return events

@@ -22,21 +22,11 @@ name from the service that the group is named after, and it holds a limited numb
 the last machine that has consumed in a group is revoked, the group is an *orphan*. It keeps its
 offsets for the service's next machine, but gives way if another service needs its name or its room.
 
-Commits also carry the errors of failed attempts and the positions of new dead letters, so that an
-event leaves the list of failing events and enters that of dead letters in one step. An operator
-never changes an offset directly, because the partition's owner may be running the handler:
-
-    failing event  ─ retry, skip ─▶ `Intervention`, which the current or next owner carries out
-    dead letter    ─ skip ─▶ skipped
-                   └ retry ▶ retrying ─ republished ▶ retried
-
 This state machine never accesses the events themselves, so consumer groups work with any event
-store.
+store. Its commands are in `_group_commands.py`, and `_group_failures.py` tracks failed events.
 """
 
 from collections.abc import Callable
-from math import inf
-from typing import Annotated, Literal
 
 import msgspec
 
@@ -46,6 +36,24 @@ from microos._security.access import ADMIN_READ, Authorizer, current_client
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
+from microos.event._group_commands import (
+    Command,
+    CommitOffsets,
+    DeleteGroup,
+    DiscardDeadLetters,
+    FailedAttempt,
+    GroupCommandApplied,
+    JoinGroup,
+    LeaveGroup,
+    OperatorCommand,
+    PartitionProgress,
+    ReportFailures,
+    ResolveDeadLetters,
+    ResolveFailing,
+    UnackedEvent,
+    finished_attempts,
+)
+from microos.event._group_failures import FailuresSnapshot, GroupFailures, Intervention
 from microos.event._record import PARTITIONS
 from microos.event._topic import (
     check_patterns,
@@ -58,198 +66,8 @@ from microos.raft.state_machine import AdmissionChange, TypedStateMachine
 
 NUMBER = 4
 
-_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH)]
-_Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
-_Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
-_Time = Annotated[float, msgspec.Meta(ge=0, lt=1 << 37)]
-
-FailingAction = Literal["retry", "skip", "dead-letter"]
-DeadLetterState = Literal["unresolved", "retrying", "retried", "skipped"]
-
-
-class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An event that hasn't been handled yet, although later ones may have been."""
-
-    position: _Position
-    attempts: _Count = 0
-    """The number of times that the event has been delivered to a handler."""
-    is_running: bool = False
-    """Whether the event is in flight, meaning that its handler is running or about to start."""
-    crashes: _Count = 0
-    """How many crashes occurred while this event was in flight. Reset when the handler raises."""
-
-
-class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
-    """The committed progress of a consumer group in one partition."""
-
-    partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
-    position: _Position
-    """The committed offset.
-
-    Every event up to this position has been handled, except as listed in `pending` and `lagging`.
-    """
-    pending: Annotated[
-        tuple[UnackedEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_PENDING)
-    ] = ()
-    crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
-    """The number of consecutive owners, capped at two, that crashed with events in doubt."""
-    releases: bool = False
-    """Whether the owner releases the partition with this commit."""
-    lagging: Annotated[
-        tuple[tuple[int, _Position], ...], msgspec.Meta(max_length=4 * limits.EVENTS_PENDING)
-    ] = ()
-    """The hashes of keys that lag behind `position`, each with its own offset."""
-
-
-class FailedAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The latest failure of an event."""
-
-    position: _Position
-    partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
-    topic: _Text
-    error: _Text
-    time: _Time
-    """The Unix time of the failure, according to the consumer."""
-    is_final: bool = False
-    """Whether the event has no attempts left, but its dead letter was rejected."""
-    since: _Time = 0.0
-    """The `time` of the event's first failure, which the state machine fills in."""
-
-
-class NewDeadLetter(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A dead letter that a consumer has published."""
-
-    position: _Position
-    topic: _Text
-    """The topic of the original event."""
-    original: _Position
-    """The position of the original event."""
-
-
-class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Add a consumer to a group. A new group starts consuming after `position`."""
-
-    group: _Name
-    consumer: int
-    """The consumer's number, which is unique within its session."""
-    position: _Position
-    node: _Text = ""
-    """The name of the consumer's node."""
-    patterns: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)] = ()
-    platform_after: _Position = 0
-    """A new group also skips the events on platform topics up to this position."""
-    service: _Text = ""
-    """The service that declares the consumer's handler."""
-    client_id: _Text = ""
-    """The node ID of an untrusted consumer, whose projection must include the group."""
-    since: _Time = 0.0
-    """The Unix time at which a new group starts in an `EventBroker`."""
-    time: _Time = 0.0
-    """The current Unix time according to the consumer, for the audit log."""
-
-
-class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Remove a consumer from its group, after it has committed its final offsets."""
-
-    group: _Name
-    consumer: int
-
-
-class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Commit a consumer's progress."""
-
-    group: _Name
-    consumer: int
-    number: _Position
-    """A sequence number, so that a delayed commit can't overwrite a newer one."""
-    progress: Annotated[tuple[PartitionProgress, ...], msgspec.Meta(max_length=PARTITIONS)]
-    still_owned: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
-    """The partitions that the consumer may still be processing. Set only during shutdown."""
-    failures: Annotated[
-        tuple[FailedAttempt, ...],
-        msgspec.Meta(max_length=PARTITIONS * limits.EVENT_ERRORS_PER_PARTITION),
-    ] = ()
-    dead_letters: Annotated[
-        tuple[NewDeadLetter, ...], msgspec.Meta(max_length=2 * PARTITIONS * limits.EVENTS_PENDING)
-    ] = ()
-
-
-class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Delete a group that has no consumers."""
-
-    group: _Name
-
-
-class EventOperator(msgspec.Struct, frozen=True, array_like=True):
-    """Who retries or skips an event, for the audit log."""
-
-    time: _Time
-    actor: str
-    node: str
-
-
-class ResolveFailing(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Ask the owner of a failing event's partition to retry or skip the event."""
-
-    group: _Name
-    position: _Position
-    action: FailingAction
-    by: EventOperator
-
-
-class ResolveDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Move some of a group's dead letters to a new state, unless they are already resolved."""
-
-    group: _Name
-    topic: _Text
-    positions: Annotated[tuple[_Position, ...], msgspec.Meta(max_length=limits.EVENTS_PER_CHUNK)]
-    """In ascending order."""
-    state: DeadLetterState
-    by: EventOperator
-
-
-class DiscardDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Skip a group's dead letters of one topic, including those that can no longer be listed."""
-
-    group: _Name
-    topic: _Text
-    first: _Position
-    """The position below which dead letters have expired, and so aren't counted."""
-    by: EventOperator
-
-
-class BrokerFailure(msgspec.Struct, frozen=True, array_like=True):
-    """A failing event in an `EventBroker`."""
-
-    error: FailedAttempt
-    attempts: _Count
-
-
-class ReportFailures(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Record the failures of a consumer whose partitions and offsets an `EventBroker` manages."""
-
-    group: _Name
-    failing: Annotated[tuple[BrokerFailure, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
-    handled: Annotated[tuple[_Position, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
-    """The positions of events that are no longer failing."""
-    dead_letters: Annotated[tuple[NewDeadLetter, ...], msgspec.Meta(max_length=1)] = ()
-
-
-class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The result of every successful command."""
-
-    has_created: bool = False
-    """Whether the command created its group."""
-    accepted: tuple[int, ...] = ()
-    """The positions for which a `ResolveFailing` or `ResolveDeadLetters` took effect."""
-    discarded: int = 0
-    """The number of dead letters that a `DiscardDeadLetters` skipped."""
-
-
-OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters
-
-Command = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures | DeleteGroup | OperatorCommand
+_UNTIL_ACKNOWLEDGED = 1 << 32
+"""An `Intervention.attempts` that no event can exceed."""
 
 ConsumerId = tuple[SessionId, int]
 """A session and the consumer's number within it."""
@@ -277,140 +95,6 @@ class _ConsumerState(msgspec.Struct, array_like=True):
     last_commit: int = 0
     """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
-
-
-class Intervention(msgspec.Struct, frozen=True, array_like=True):
-    """An operator's request concerning a failing event, which its consumer has yet to carry out."""
-
-    action: FailingAction
-    attempts: int
-    """The request stands until the event is acknowledged or has had more attempts than this."""
-    error: str = ""
-    """The event's last error, for its dead letter."""
-
-
-class _UnlistedLetters(msgspec.Struct, array_like=True):
-    first: int
-    last: int
-    count: int = 0
-
-
-class _FailuresSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    interventions: tuple[tuple[int, Intervention], ...] = ()
-    errors: tuple[FailedAttempt, ...] = ()
-    letters: tuple[tuple[int, tuple[str, DeadLetterState]], ...] = ()
-    evicted_until: int = 0
-    unlisted: tuple[tuple[str, _UnlistedLetters], ...] = ()
-    in_broker: tuple[BrokerFailure, ...] = ()
-
-
-class GroupFailures:
-    """The errors of a group's failing events, and the state of its dead letters."""
-
-    def __init__(self, state: _FailuresSnapshot) -> None:
-        self.interventions = dict(state.interventions)
-        """Keyed by the position of the failing event."""
-        self.errors: dict[int, dict[int, FailedAttempt]] = {}
-        """Keyed by partition, then by event position."""
-        for error in state.errors:
-            self.errors.setdefault(error.partition, {})[error.position] = error
-        self.letters = dict(state.letters)
-        """The topic and state of the latest dead letters, by position."""
-        self.evicted_until = state.evicted_until
-        """The highest position that has been evicted from `letters`."""
-        self.unlisted = dict(state.unlisted)
-        """For each topic, the range of the dead letters that were evicted while unresolved."""
-        self.in_broker = {each.error.position: each for each in state.in_broker}
-        """The failing events in an `EventBroker`, by position."""
-
-    def dump(self) -> _FailuresSnapshot:
-        return _FailuresSnapshot(
-            tuple(self.interventions.items()),
-            tuple(error for errors in self.errors.values() for error in errors.values()),
-            tuple(self.letters.items()),
-            self.evicted_until,
-            tuple(self.unlisted.items()),
-            tuple(self.in_broker.values()),
-        )
-
-    def add_new(self, letters: tuple[NewDeadLetter, ...]) -> None:
-        """Record the dead letters that a consumer has published."""
-        for letter in letters:
-            # An operator may have skipped the event while its dead letter was being published.
-            request = self.interventions.get(letter.original)
-            is_skipped = request is not None and request.action == "skip"
-            self.add(letter.position, letter.topic, "skipped" if is_skipped else "unresolved")
-
-    def report(self, body: ReportFailures) -> None:
-        """Apply a report. Failing events beyond the limit are listed once there is room."""
-        self.add_new(body.dead_letters)
-        for position in (*body.handled, *(each.original for each in body.dead_letters)):
-            if self.in_broker.pop(position, None) is not None:
-                self.interventions.pop(position, None)
-        for new in body.failing:
-            position, old = new.error.position, self.in_broker.get(new.error.position)
-            if old or len(self.in_broker) < PARTITIONS * limits.EVENT_ERRORS_PER_PARTITION:
-                since = old.error.since if old else new.error.time
-                error = msgspec.structs.replace(new.error, since=since)
-                self.in_broker[position] = BrokerFailure(error, new.attempts)
-            request = self.interventions.get(position)
-            if request is not None and new.attempts > request.attempts:
-                del self.interventions[position]
-
-    def unresolved(self, first: int) -> list[tuple[int, str]]:
-        """Return the positions and topics of the listed dead letters from position `first` on."""
-        return [
-            (position, topic)
-            for position, (topic, state) in self.letters.items()
-            if position >= first and state in ("unresolved", "retrying")
-        ]
-
-    def count(self, first: int) -> int:
-        """Count the unresolved dead letters. A partly expired unlisted range counts in full."""
-        unlisted = sum(each.count for each in self.unlisted.values() if each.last >= first)
-        return len(self.unresolved(first)) + unlisted
-
-    def add(self, position: int, topic: str, state: DeadLetterState) -> None:
-        """Record a dead letter, unless it is already known."""
-        self.letters.setdefault(position, (topic, state))
-        if len(self.letters) <= limits.DEAD_LETTERS_LISTED:
-            return
-        position = next(iter(self.letters))
-        topic, state = self.letters.pop(position)
-        self.evicted_until = max(self.evicted_until, position)
-        if state in ("unresolved", "retrying"):
-            old = self.unlisted.pop(topic, _UnlistedLetters(position, position))
-            self.unlisted[topic] = _UnlistedLetters(
-                min(old.first, position), max(old.last, position), old.count + 1
-            )
-            if len(self.unlisted) > limits.DEAD_LETTERS_LISTED:
-                del self.unlisted[next(iter(self.unlisted))]
-
-    def resolve(self, position: int, topic: str, state: DeadLetterState) -> bool:
-        """Change the state of a dead letter, and return whether its current state allows that."""
-        if position > self.evicted_until:
-            self.add(position, topic, "unresolved")  # Its consumer may not have committed yet.
-        if position in self.letters:
-            topic, before = self.letters[position]
-            if before in ("retried", "skipped") or (before, state) == ("retrying", "skipped"):
-                return False
-            self.letters[position] = topic, state
-            return True
-        unlisted = self.unlisted.get(topic)
-        if state == "skipped" or not (unlisted and unlisted.first <= position <= unlisted.last):
-            return False
-        if state == "retried":
-            unlisted.first, unlisted.count = position + 1, max(1, unlisted.count - 1)
-            if position == unlisted.last:
-                del self.unlisted[topic]
-        return True
-
-    def discard(self, topic: str) -> None:
-        """Skip all of a topic's dead letters, except for listed ones that are being retried."""
-        self.unlisted.pop(topic, None)
-        for position, letter in self.letters.items():
-            if letter == (topic, "unresolved"):
-                self.letters[position] = topic, "skipped"
 
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
@@ -444,19 +128,16 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     def unhandled(self, chunk: EventChunk) -> int:
         """Count the events in a chunk that this group hasn't handled. Cost: O(events)."""
         _, last = chunk.bounds
-        progress = [partition.progress for partition in self.partitions]
-        lagging = sum(
-            1 << each.partition
-            for each in progress
-            if each.pending or each.lagging or each.position < last
-        )
-        if not lagging:
+        behind = 0  # The bit mask of the partitions that may have unhandled events in the chunk.
+        for partition in self.partitions:
+            progress = partition.progress
+            if progress.pending or progress.lagging or progress.position < last:
+                behind |= 1 << progress.partition
+        if not behind:
             return 0
         is_handled = self.progress()
-        return sum(
-            not is_handled(state.position, state.key)
-            for state in chunk.select(self.event_filter(lagging), chunk.indexes(0))
-        )
+        events = chunk.select(self.event_filter(behind), chunk.indexes(0))
+        return sum(1 for stored in events if not is_handled(stored.position, stored.key))
 
     def progress(self) -> Callable[[int, int], bool]:
         """Return a predicate that tests, by position and key hash, whether an event was handled.
@@ -484,7 +165,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
 
 class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[str, ConsumerGroup] = {}
-    failures: dict[str, _FailuresSnapshot] = {}
+    failures: dict[str, FailuresSnapshot] = {}
     audit: AuditSnapshot = AuditSnapshot()
 
 
@@ -510,7 +191,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 self._make_way(command, stamp, events)
                 is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
-                return GroupCommandApplied(is_new)
+                return GroupCommandApplied(has_created=is_new)
             case LeaveGroup(name, consumer):
                 self._remove(name, ((session, consumer),), events)
             case CommitOffsets():
@@ -532,28 +213,46 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         machine_id = registered_id(body.client_id) if body.client_id else ""
         group = self.groups.get(body.group)
         if group is None:
-            if machine_id:
-                self._check_client_quota(body, machine_id)
-            if len(self.groups) >= limits.EVENT_GROUPS_MAX:
-                raise LimitError(
-                    f"cannot create consumer group {body.group!r}: the limit of "
-                    f"{limits.EVENT_GROUPS_MAX} groups has been reached; delete unused groups "
-                    "with `microos event delete-group`",
-                    reason="count",
-                )
-            partitions = [
-                GroupPartition(PartitionProgress(n, body.position)) for n in range(PARTITIONS)
-            ]
-            group = self.groups[body.group] = ConsumerGroup(
-                body.patterns,
-                [],
-                partitions,
-                body.platform_after,
-                body.service,
-                bool(body.client_id),
-                body.since,
+            group = self._create(body, machine_id)
+        self._check_join(group, body)
+        if group.consumer(consumer) is None:  # A consumer may repeat its command.
+            group.consumers.append((consumer, _ConsumerState(body.node, body.client_id)))
+        if group.is_untrusted and machine_id not in group.holders:
+            group.holders += (machine_id,)
+        group.is_orphan = False
+        group.patterns = body.patterns
+        self._rebalance(body.group, events)
+
+    def _create(self, body: JoinGroup, machine_id: str) -> ConsumerGroup:
+        """Create a group without consumers. `machine_id` is empty if the creator is trusted."""
+        if machine_id:
+            self._check_client_quota(body, machine_id)
+        if len(self.groups) >= limits.EVENT_GROUPS_MAX:
+            raise LimitError(
+                f"cannot create consumer group {body.group!r}: the limit of "
+                f"{limits.EVENT_GROUPS_MAX} groups has been reached; delete unused groups "
+                "with `microos event delete-group`",
+                reason="count",
             )
-            self.failures[body.group] = GroupFailures(_FailuresSnapshot())
+        partitions = [
+            GroupPartition(PartitionProgress(number, body.position)) for number in range(PARTITIONS)
+        ]
+        group = ConsumerGroup(
+            patterns=body.patterns,
+            consumers=[],
+            partitions=partitions,
+            platform_after=body.platform_after,
+            service=body.service,
+            is_untrusted=bool(body.client_id),
+            since=body.since,
+        )
+        self.groups[body.group] = group
+        self.failures[body.group] = GroupFailures(FailuresSnapshot())
+        return group
+
+    @staticmethod
+    def _check_join(group: ConsumerGroup, body: JoinGroup) -> None:
+        """Raise an error if a group can't accept a consumer."""
         # `authorize` can't decide this, because it may run before the group has been created.
         if group.service != body.service and (group.is_untrusted or body.client_id):
             raise UnauthorizedError(
@@ -575,13 +274,6 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 f"{limits.EVENT_CONSUMERS_MAX} consumers",
                 reason="count",
             )
-        if group.consumer(consumer) is None:
-            group.consumers.append((consumer, _ConsumerState(body.node, body.client_id)))
-        if group.is_untrusted and machine_id not in group.holders:
-            group.holders += (machine_id,)
-        group.is_orphan = False
-        group.patterns = body.patterns
-        self._rebalance(body.group, events)
 
     def _make_way(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
         """Delete and audit the untrusted client's group, if any, that must yield to a join."""
@@ -600,6 +292,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self.audit.append(record)
 
     def _group_in_the_way(self, body: JoinGroup) -> str | None:
+        """Return the group that must give up its name or its room for a join, if there is one."""
         group = self.groups.get(body.group)
         if group is None:
             if len(self.groups) < limits.EVENT_GROUPS_MAX:
@@ -621,11 +314,12 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         """Raise `LimitError` if an untrusted client may not create another group."""
         # The service counts too, because a client without a data directory is a new machine each
         # time that it starts.
-        held = sum(
-            machine_id in group.holders or group.service == body.service
-            for group in self.groups.values()
-            if group.is_untrusted and not group.is_orphan
-        )
+        held = 0
+        for group in self.groups.values():
+            if not group.is_untrusted or group.is_orphan:
+                continue
+            if machine_id in group.holders or group.service == body.service:
+                held += 1
         if held >= limits.CLIENT_GROUPS_MAX:
             raise LimitError(
                 f"cannot create consumer group {body.group!r}: an untrusted client and its service "
@@ -642,22 +336,26 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None or state is None or body.number <= state.last_commit:
             return  # The commit is stale, or the consumer is no longer in the group.
         state.last_commit = body.number
+        # This compares the old progress with the new, so it must precede the update below.
         self._record_failures(consumer, body, group)
-        has_released = False
+        must_rebalance = False
         for progress in body.progress:
             partition = group.partitions[progress.partition]
             if partition.owner != consumer:
-                continue
+                continue  # Only its owner may move a partition's offset.
             partition.progress = msgspec.structs.replace(progress, releases=False)
             if progress.releases:
                 partition.owner = None
-                has_released = True
+                must_rebalance = True
         if body.still_owned is not None:
-            state.is_stopping = has_released = True
+            state.is_stopping = True
+            must_rebalance = True
+            # A stopping consumer never takes up the partitions that it was assigned too late, so
+            # it would never release them either.
             for number, partition in self.owned(body.group, consumer).items():
                 if number not in body.still_owned:
                     partition.owner = None
-        if has_released:
+        if must_rebalance:
             self._rebalance(body.group, events)
 
     def _record_failures(
@@ -665,32 +363,20 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     ) -> None:
         """Apply a commit's errors and dead letters, and forget the events that it acknowledges."""
         failures = self.failures[body.group]
-        interventions = failures.interventions
+        # A new dead letter's state depends on its intervention, which may be retired below.
         failures.add_new(body.dead_letters)
-        if not (failures.errors or body.failures or interventions):
+        if not (failures.errors or body.failures or failures.interventions):
             return
+        # A partition that has a new error but no new progress keeps its committed progress.
         changed = {
             each.partition: group.partitions[each.partition].progress for each in body.failures
         }
         changed |= {each.partition: each for each in body.progress}
         for number, progress in changed.items():
             partition = group.partitions[number]
-            if partition.owner != consumer:
-                continue
-            attempts = {event.position: event.attempts for event in progress.pending}
-            before = failures.errors.pop(number, {})
-            errors = {position: each for position, each in before.items() if position in attempts}
-            for new in body.failures:
-                has_room = new.position in errors or len(errors) < limits.EVENT_ERRORS_PER_PARTITION
-                if new.partition == number and new.position in attempts and has_room:
-                    since = errors[new.position].since if new.position in errors else new.time
-                    errors[new.position] = msgspec.structs.replace(new, since=since)
-            if errors:
-                failures.errors[number] = errors
-            for event in partition.progress.pending:
-                request = interventions.get(event.position)
-                if request is not None and attempts.get(event.position, inf) > request.attempts:
-                    del interventions[event.position]
+            if partition.owner == consumer:
+                failures.update_errors(progress, body.failures)
+                failures.retire_interventions(before=partition.progress, after=progress)
 
     def _intervene(
         self, body: ResolveFailing, stamp: CommandStamp, events: list[object]
@@ -700,7 +386,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         earlier = interventions.get(body.position)
         if event is None or (earlier is not None and earlier.action == body.action):
             return ()
-        attempts = event.attempts if body.action == "retry" else 1 << 32
+        attempts = event.attempts if body.action == "retry" else _UNTIL_ACKNOWLEDGED
         text = "" if error is None else error.error
         interventions[body.position] = Intervention(body.action, attempts, text)
         events.append(GroupChanged(body.group))
@@ -715,7 +401,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         # A retry is audited before its events are republished, which a crash might prevent later.
         if accepted and body.state in ("retrying", "skipped"):
             action = "skip dead letter" if body.state == "skipped" else "retry dead letter"
-            others = f" and {len(accepted) - 1} more" if accepted[1:] else ""
+            others = f" and {len(accepted) - 1} more" if len(accepted) > 1 else ""
             self._audit(body, action, f"event {accepted[0]:x}{others} of {body.topic}", stamp)
         return accepted
 
@@ -734,7 +420,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         details: str,
         stamp: CommandStamp,
     ) -> None:
-        by, revision = body.by, pack_position(stamp.epoch, stamp.index)
+        by = body.by
+        revision = pack_position(stamp.epoch, stamp.index)
         self.audit.append(
             AuditRecord(by.time, by.actor, by.node, action, body.group, details, revision)
         )
@@ -771,7 +458,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         events: list[object] = []
         removed = set(sessions)
         for name, group in self.groups.items():
-            consumers = tuple(consumer for consumer, _ in group.consumers if consumer[0] in removed)
+            consumers = tuple(
+                (session, number) for (session, number), _ in group.consumers if session in removed
+            )
             if consumers:
                 self._remove(name, consumers, events, crashed=True)
         return tuple(events)
@@ -788,15 +477,17 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if group is None or not any(consumer in removed for consumer, _ in group.consumers):
             return
         staying = group.staying()
-        group.consumers = [each for each in group.consumers if each[0] not in removed]
+        group.consumers = [
+            (consumer, state) for consumer, state in group.consumers if consumer not in removed
+        ]
         for partition in group.partitions:
-            if partition.owner in removed:
-                if crashed and partition.owner in staying:
-                    crashes = min(2, partition.progress.crashes + 1)
-                    partition.progress = msgspec.structs.replace(
-                        partition.progress, crashes=crashes
-                    )
-                partition.owner = None
+            if partition.owner not in removed:
+                continue
+            # A consumer that was stopping had no more events to start, so it left none in doubt.
+            if crashed and partition.owner in staying:
+                crashes = min(2, partition.progress.crashes + 1)
+                partition.progress = msgspec.structs.replace(partition.progress, crashes=crashes)
+            partition.owner = None
         self._rebalance(name, events)
 
     def _rebalance(self, name: str, events: list[object]) -> None:
@@ -805,16 +496,23 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         consumers = group.staying()
         events.append(GroupChanged(name))
         counts: dict[ConsumerId | None, int] = dict.fromkeys(consumers, 0)
-        least, more = divmod(PARTITIONS, len(consumers)) if consumers else (0, 0)
+        # Each consumer gets `share` partitions, and `spare` of the consumers get one more.
+        share, spare = divmod(PARTITIONS, len(consumers)) if consumers else (0, 0)
+
+        # A partition stays with the consumer that it is meant for, unless that one has enough.
         moving: list[GroupPartition] = []
         for partition in group.partitions:
             consumer = partition.next if partition.next in counts else partition.owner
-            if consumer in counts and counts[consumer] < least + (more > 0):
-                counts[consumer] += 1
-                more -= counts[consumer] > least
-                self._assign(partition, consumer)
-            else:
+            limit = share + 1 if spare else share
+            if consumer not in counts or counts[consumer] >= limit:
                 moving.append(partition)
+                continue
+            counts[consumer] += 1
+            if counts[consumer] > share:
+                spare -= 1
+            self._assign(partition, consumer)
+
+        # Each of the others goes to the consumer with the fewest, or to nobody if there is none.
         for partition in moving:
             consumer = min(consumers, key=counts.__getitem__, default=None)
             counts[consumer] = counts.get(consumer, 0) + 1
@@ -822,6 +520,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
     @staticmethod
     def _assign(partition: GroupPartition, consumer: ConsumerId | None) -> None:
+        # Never take a partition from its owner, whose handlers may still be running. The owner
+        # sees `next`, and releases the partition once they have finished.
         if partition.owner is None:
             partition.owner = consumer
         partition.next = consumer if consumer != partition.owner else None
@@ -841,7 +541,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         Events that an operator has skipped are omitted, even if no consumer has acted on that yet,
         unless their dead letter was rejected.
         """
-        group, failures, found = self.groups[name], self.failures[name], {}
+        group = self.groups[name]
+        failures = self.failures[name]
         candidates = [
             (event, failures.errors.get(number, {}).get(event.position))
             for number, partition in enumerate(group.partitions)
@@ -849,20 +550,21 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         ]
         for position, each in failures.in_broker.items():
             candidates.append((UnackedEvent(position, each.attempts), each.error))
+        failing = {}
         for event, error in candidates:
             request = failures.interventions.get(event.position)
-            # An attempt that is still running doesn't count as a failure.
-            has_failed = error is not None or event.attempts > event.is_running
+            has_failed = error is not None or finished_attempts(event) > 0
             action = "retry" if request is None else request.action
             is_rejected = action == "dead-letter" and error is not None and error.is_final
             if has_failed and (action == "retry" or is_rejected):
-                found[event.position] = event, error
-        return found
+                failing[event.position] = (event, error)
+        return failing
 
     # Untrusted clients.
 
     def authorize(self, command: Command, access: Authorizer) -> None:
-        group, resource = self.groups.get(command.group), f"consumer group {command.group!r}"
+        group = self.groups.get(command.group)
+        resource = f"consumer group {command.group!r}"
         # A client may always leave, and commands affect only the consumers of their own session.
         match command:
             case JoinGroup():
@@ -895,24 +597,15 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
     def projection(self, access: Authorizer) -> _GroupSnapshot:
         """Return the groups in which a client consumes. It asks a member about the others."""
-        client_id, may_audit = current_client(), access.has_scope("audit", ADMIN_READ)
+        client_id = current_client()
+        audit_records = 100 if access.has_scope("audit", ADMIN_READ) else 0
         groups = {
             name: group
             for name, group in self.groups.items()
             if any(state.client_id == client_id for _, state in group.consumers)
         }
-        failures = {
-            name: _FailuresSnapshot(
-                tuple(self.failures[name].interventions.items()),
-                # The client needs only the positions, and may not be allowed to read the errors.
-                in_broker=tuple(
-                    BrokerFailure(FailedAttempt(position, 0, "", "", 0.0), 0)
-                    for position in self.failures[name].in_broker
-                ),
-            )
-            for name in groups
-        }
-        return _GroupSnapshot(groups, failures, self.audit.tail(100 if may_audit else 0))
+        failures = {name: self.failures[name].projection() for name in groups}
+        return _GroupSnapshot(groups, failures, self.audit.tail(audit_records))
 
     # Snapshots and invariants.
 
@@ -924,7 +617,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self.audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
         self.groups: dict[str, ConsumerGroup] = dict(state.groups)
         self.failures = {
-            name: GroupFailures(state.failures.get(name, _FailuresSnapshot()))
+            name: GroupFailures(state.failures.get(name, FailuresSnapshot()))
             for name in self.groups
         }
 

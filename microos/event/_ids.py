@@ -74,25 +74,35 @@ class IdWindow:
         bucket = self._buckets.get(number)
         if bucket is None:
             return None
-        old = 0
-        while old < len(bucket) and _entry.unpack_from(bucket, old)[1] <= self._expired_until:
-            old += _entry.size
-        del bucket[:old]
-        found = bucket.find(hashed)
-        while found % _entry.size and found > 0:  # The match straddles two entries.
-            found = bucket.find(hashed, found + 1)
-        return None if found < 0 else _entry.unpack_from(bucket, found)[1]
+        # A bucket is in log order, so its expired entries come first.
+        expired = 0
+        while expired < len(bucket):
+            if _entry.unpack_from(bucket, expired)[1] > self._expired_until:
+                break
+            expired += _entry.size
+        del bucket[:expired]
+
+        offset = bucket.find(hashed)
+        while offset > 0 and offset % _entry.size:  # The match straddles two entries.
+            offset = bucket.find(hashed, offset + 1)
+        if offset < 0:
+            return None
+        position: int = _entry.unpack_from(bucket, offset)[1]
+        return position
 
     def add(self, topic: str, id: str, position: int, time: int) -> None:
         """Record the ID of an event that was appended at log time `time`."""
         number, hashed = _bucket_and_hash(topic, id)
         self._buckets.setdefault(number, bytearray()).extend(_entry.pack(hashed, position))
         self._count += 1
-        started_at, count = time, 0
+        started_at = time
+        count = 0
         if self._blocks:
             block = self._blocks[-1]
             if block.count < BLOCK_IDS and time - block.began < BLOCK_DURATION:
-                started_at, count = block.began, block.count
+                # Blocks are immutable, so extending the newest one means replacing it.
+                started_at = block.began
+                count = block.count
                 self._blocks.pop()
         self._blocks.append(IdBlock(started_at, time, position, count + 1))
 

@@ -380,12 +380,16 @@ class SubscriptionDirectory:
                 for peer in awaited:
                     while peer.delays(name):
                         await self._park(name)
+        if not self._is_confirmed(name):
+            self._kernel.runtime.counters["subscriptions.unconfirmed"] += 1
+
+    def _is_confirmed(self, name: str) -> bool:
+        """Return whether every live publisher is sure to know a subscription."""
         live = [peer for peer in self._peers.values() if peer.is_live]
         # Without an introducer, there may be publishers that we have never heard of. Greeting every
         # listed node wouldn't help, because clients need a member to connect to each other.
         has_introducer = self._kernel.log.is_local or any(peer.is_introducer for peer in live)
-        if not has_introducer or any(peer.backlog.holds(name) for peer in live):
-            self._kernel.runtime.counters["subscriptions.unconfirmed"] += 1
+        return has_introducer and not any(peer.backlog.holds(name) for peer in live)
 
     # Publishing.
 
@@ -432,9 +436,9 @@ class SubscriptionDirectory:
 
     def receivers(self, topic: str) -> Receivers:
         """Return the subscriptions of live processes that match a topic."""
-        found = self.cache.get(topic)
-        if found is not None:
-            return found
+        cached = self.cache.get(topic)
+        if cached is not None:
+            return cached
         alone: list[tuple[SubscriptionTarget, ...]] = []
         groups: dict[str, list[SubscriptionTarget]] = {}
         for id, subscription in self._table.match(topic):
@@ -445,13 +449,13 @@ class SubscriptionDirectory:
                 groups.setdefault(subscription.group, []).append(target)
             else:
                 alone.append((target,))
-        found = (*alone, *map(tuple, groups.values()))
-        # Publishers skip `is_informed` for a cached topic.
+        receivers = (*alone, *map(tuple, groups.values()))
+        # Publishers skip `is_informed` for a cached topic, so cache nothing until that is true.
         if self._is_informed:
             if len(self.cache) >= limits.TOPIC_CACHE_SIZE:
                 self.cache.clear()
-            self.cache[topic] = found
-        return found
+            self.cache[topic] = receivers
+        return receivers
 
     def _target(self, id: PeerId, name: str) -> SubscriptionTarget:
         member = self._member(id)
@@ -542,6 +546,10 @@ class SubscriptionDirectory:
             for peer in self._peers.values():
                 if peer.is_introducer:
                     peer.refresh()
+        self._meet_introducers()
+
+    def _meet_introducers(self) -> None:
+        # Sorting makes all processes choose the same ones, so that any two have one in common.
         for node_id in sorted(self._kernel.members.with_log())[:INTRODUCERS_MAX]:
             self._has_joined = True
             introducer = self._meet(PeerId(node_id, self._members[node_id].boot))
@@ -657,7 +665,7 @@ class SubscriptionDirectory:
         while not peer.is_forgotten:
             if not peer.is_live:
                 failures = 0
-                await self._wait_for_work(peer, inf)
+                await self._wait_for_work(peer, inf)  # `_review` wakes us if it revives or leaves.
                 continue
             try:
                 deadline = self._clock.now() + TIMEOUT
@@ -697,20 +705,8 @@ class SubscriptionDirectory:
             peer.refresh_at = -inf
             return
         if ack.status is InterestStatus.FULL and not peer.is_full:
-            reason = (
-                "the subscriptions of this machine's clients exceed the limit of "
-                f"{limits.SUBSCRIPTION_SEGMENTS_MAX} pattern segments; spread them over more "
-                "machines"
-            )
-            name = self._kernel.calls.name_of(peer.id.node_id)
-            log_event(
-                self._kernel.runtime.observe,
-                "warning",
-                "messages.subscriptions_rejected",
-                publisher=name,
-                reason=reason,
-            )
-        if update.added:
+            self._report_full(peer)
+        if update.added:  # Only an update with additions shows whether there is room.
             peer.is_full = ack.status is InterestStatus.FULL
         if update.wants_introductions:
             peer.has_introduced = True
@@ -722,6 +718,19 @@ class SubscriptionDirectory:
         self._wake(peer.backlog.in_flight)
         peer.backlog.in_flight = ()
         peer.backlog.number += 1
+
+    def _report_full(self, peer: _InterestPeer) -> None:
+        reason = (
+            "the subscriptions of this machine's clients exceed the limit of "
+            f"{limits.SUBSCRIPTION_SEGMENTS_MAX} pattern segments; spread them over more machines"
+        )
+        log_event(
+            self._kernel.runtime.observe,
+            "warning",
+            "messages.subscriptions_rejected",
+            publisher=self._kernel.calls.name_of(peer.id.node_id),
+            reason=reason,
+        )
 
     # Receiving updates.
 
@@ -748,6 +757,7 @@ class SubscriptionDirectory:
         return reply.body
 
     def _apply(self, update: InterestUpdate) -> InterestAck:
+        """Apply a peer's update, provided that it is the next one, and return the response."""
         if update.receiver != self._id:
             return InterestAck(InterestStatus.GONE)
         peer = self._meet(update.sender)
@@ -762,24 +772,39 @@ class SubscriptionDirectory:
         # An update is repeated if its acknowledgment was lost, and the copy may arrive after later
         # updates. That includes update 0, which is why only a new generation clears the table.
         if update.number == peer.next_number:
-            peer.next_number += 1
-            self._table.remove(peer.id, update.removed)
-            for subscription in update.added:
-                if self._table.has_room(peer.id, subscription):
-                    self._table.add(peer.id, subscription)
-                else:
-                    status = InterestStatus.FULL
-            peer.is_subscriber = update.is_subscriber
-            peer.is_complete |= update.is_complete
-            self._first_messages.unpark_all()
-        if not update.wants_introductions:
-            return InterestAck(status)
-        named = [
-            each for each in self._peers.values() if update.is_subscriber or each.is_subscriber
-        ]
-        live = tuple(each.id for each in named if each.is_live)
-        dead = tuple(each.id for each in named if not each.is_live)
-        return InterestAck(status, live, dead)
+            status = self._apply_changes(peer, update)
+        if update.wants_introductions:
+            return self._introduce(status, is_subscriber=update.is_subscriber)
+        return InterestAck(status)
+
+    def _introduce(self, status: InterestStatus, *, is_subscriber: bool) -> InterestAck:
+        """Return an acknowledgment that names the peers whom the update's sender has to meet."""
+        live = []
+        dead = []
+        for other in self._peers.values():
+            # A subscriber must meet everyone, whereas a mere publisher needs only the subscribers.
+            if not (is_subscriber or other.is_subscriber):
+                continue
+            if other.is_live:
+                live.append(other.id)
+            else:
+                dead.append(other.id)
+        return InterestAck(status, tuple(live), tuple(dead))
+
+    def _apply_changes(self, peer: _InterestPeer, update: InterestUpdate) -> InterestStatus:
+        status = InterestStatus.APPLIED
+        peer.next_number += 1
+        # Removals come first, because the update may add one of their names again.
+        self._table.remove(peer.id, update.removed)
+        for subscription in update.added:
+            if self._table.has_room(peer.id, subscription):
+                self._table.add(peer.id, subscription)
+            else:
+                status = InterestStatus.FULL
+        peer.is_subscriber = update.is_subscriber
+        peer.is_complete |= update.is_complete
+        self._first_messages.unpark_all()
+        return status
 
     def _start_over(self, peer: _InterestPeer, generation: int) -> None:
         """Discard whatever the sender of a first update has told us before."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.event._group_state_machine import ConsumerGroup, GroupStateMachine
@@ -14,6 +15,14 @@ LAG_MAX = 10_000
 """The cap on a group's reported lag, because counting it requires scanning the event log."""
 
 
+class _CleanScan(NamedTuple):
+    """A position up to which a scan found no unhandled events for a group and its patterns."""
+
+    group: ConsumerGroup
+    patterns: tuple[str, ...]
+    position: int
+
+
 class LagMeter:
     """Counts the events that a group has yet to handle, in the store and in the broker."""
 
@@ -23,14 +32,13 @@ class LagMeter:
         self._state_machine = state_machine
         self._reads = reads
         self._broker = broker
-        self._handled_until: dict[str, tuple[ConsumerGroup, tuple[str, ...], int]] = {}
-        """For each group and its patterns, a position up to which it has no lag."""
+        self._handled_until: dict[str, _CleanScan] = {}
 
     async def collect(self, timeout: float) -> list[MetricFamily]:
-        names = sorted(self._state_machine.groups)
-        samples = [
-            Sample((name,), float((await self.measure(name, with_age=False))[0])) for name in names
-        ]
+        samples = []
+        for name in sorted(self._state_machine.groups):
+            lag, _ = await self.measure(name, with_age=False)
+            samples.append(Sample((name,), float(lag)))
         help = f"Events that a consumer group has yet to handle, capped at {LAG_MAX}."
         return [MetricFamily("microos_consumer_lag", "gauge", help, ("group",), samples)]
 
@@ -41,35 +49,60 @@ class LagMeter:
             return 0, 0.0
         lag, oldest = await self._in_store(name, group)
         if self._broker is not None:
-            more, time = await self._broker.lag(name, group, with_age=with_age)
-            lag, oldest = lag + more, min(oldest or time, time or oldest)
+            broker_lag, broker_oldest = await self._broker.lag(name, group, with_age=with_age)
+            lag += broker_lag
+            times = [time for time in (oldest, broker_oldest) if time]  # 0 stands for no event.
+            oldest = min(times, default=0.0)
         return min(lag, LAG_MAX), oldest
 
     async def _in_store(self, name: str, group: ConsumerGroup) -> tuple[int, float]:
-        known = self._state_machine.groups
-        if len(self._handled_until) > len(known):
-            self._handled_until = {n: each for n, each in self._handled_until.items() if n in known}
-        progress = [partition.progress for partition in group.partitions]
-        after = min(until for each in progress for _, until in ((0, each.position), *each.lagging))
-        # The offsets of idle partitions are rarely committed, so resume where the last scan ended.
-        scanned, patterns, until = self._handled_until.get(name, (None, (), 0))
-        if scanned is group and patterns == group.patterns:
-            after = max(after, until)
-        pending = [e.position for each in progress for e in each.pending if e.position <= after]
+        """Like `measure`, for the events in the store.
+
+        The lag consists of the events that the commits list as pending, and of the unhandled ones
+        that a scan finds after the group's lowest offset.
+        """
+        self._forget_deleted_groups()
+        after = self._scan_start(name, group)
+        pending = []
+        for partition in group.partitions:
+            pending += [e.position for e in partition.progress.pending if e.position <= after]
         lag = len(pending)
-        first: Sequence[StoredEvent] = ()
+        oldest_events: Sequence[StoredEvent] = ()
         if pending:
-            first = await anext(
-                PageIterator(self._reads, group.event_filter(), min(pending) - 1), ()
-            )
-        is_handled, patterns, unread = group.progress(), group.patterns, 0
+            from_oldest = PageIterator(self._reads, group.event_filter(), min(pending) - 1)
+            oldest_events = await anext(from_oldest, ())
+
+        is_handled = group.progress()
+        patterns = group.patterns  # They may change during the scan.
         pages = PageIterator(self._reads, group.event_filter(), after)
+        unread = 0
         async for page in pages:
-            unhandled = [found for found in page if not is_handled(found.position, found.key)]
-            unread, first = unread + len(unhandled), first or unhandled
-            if not (unread or pages.missing):
-                self._handled_until[name] = group, patterns, pages.position
+            unhandled = [stored for stored in page if not is_handled(stored.position, stored.key)]
+            unread += len(unhandled)
+            oldest_events = oldest_events or unhandled
+            if not unread and not pages.missing:
+                self._handled_until[name] = _CleanScan(group, patterns, pages.position)
             if lag + unread >= LAG_MAX:
                 break
-        oldest = decode_record(first[0].record).time / 1e6 if first else 0.0
+        oldest = decode_record(oldest_events[0].record).time / 1e6 if oldest_events else 0.0
         return lag + unread, oldest
+
+    def _scan_start(self, name: str, group: ConsumerGroup) -> int:
+        """Return a position up to which only a group's pending events are unhandled."""
+        offsets = []
+        for partition in group.partitions:
+            offsets.append(partition.progress.position)
+            offsets += [position for _, position in partition.progress.lagging]
+        # The offsets of idle partitions are rarely committed, so resume where the last scan ended,
+        # unless the group has since been recreated or has changed its topics.
+        scan = self._handled_until.get(name)
+        if scan is not None and scan.group is group and scan.patterns == group.patterns:
+            return max(min(offsets), scan.position)
+        return min(offsets)
+
+    def _forget_deleted_groups(self) -> None:
+        groups = self._state_machine.groups
+        if len(self._handled_until) > len(groups):
+            self._handled_until = {
+                name: scan for name, scan in self._handled_until.items() if name in groups
+            }

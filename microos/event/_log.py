@@ -73,6 +73,31 @@ class _ReadableEvents(EventFilter, frozen=True, kw_only=True):
         return super().matches_topic(topic) and self.is_readable(topic)
 
 
+class _SearchResults:
+    """Collects one page of a search from the batches of a scan."""
+
+    def __init__(self, *, limit: int, offset: int) -> None:
+        self.events: list[StoredEvent] = []
+        self.is_full = False
+        self._limit = limit
+        self._to_skip = offset
+        self._size = 0
+
+    def take(self, batch: Iterator[StoredEvent]) -> bool:
+        """Add matching events, and return whether the page is full."""
+        for event in batch:
+            if self._to_skip:
+                self._to_skip -= 1
+                continue
+            self.events.append(event)
+            self._size += len(event.record)
+            # The page may have to fit in a response, including the event that crosses the limit.
+            if len(self.events) >= self._limit or self._size >= limits.RPC_BODY_MAX // 2:
+                self.is_full = True
+                break
+        return self.is_full
+
+
 class EventLog:
     """The `EventStore` of a member, backed by the Raft log."""
 
@@ -113,14 +138,15 @@ class EventLog:
             self._has_old_files |= not self._kernel.log.is_local
         # Don't report Raft log entries replayed during startup, because a previous leader has
         # already reported them.
-        reports = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
+        should_report = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
         if isinstance(event, ChunkRemoved):
-            if reports:
+            if should_report:
+                # Take the chunk before it is evicted, because there may be no file to load.
                 chunk = self.state_machine.chunk_in_memory(event.closed)
                 self._kernel.tasks.spawn(partial(self._expired, chunk or event.closed))
             self.state_machine.evict(event.closed.file)
             self._has_old_files = True
-        elif isinstance(event, PublishingPaused | PublishingResumed) and reports:
+        elif isinstance(event, PublishingPaused | PublishingResumed) and should_report:
             self._kernel.runtime.observe("event", event)
         self._changed.set()
         self._changed = trio.Event()
@@ -176,14 +202,18 @@ class EventLog:
 
     async def _next_page(self, after: int, event_filter: EventFilter) -> EventPage:
         """Return the next page of matching events, which may be empty."""
-        end, found = self.state_machine.last, list[StoredEvent]()
+        # Note the end first. Events may be appended during the scan, and an empty page must not
+        # claim to cover events that the scan hasn't seen.
+        end = self.state_machine.last
+        events: list[StoredEvent] = []
 
         def take(part: Iterator[StoredEvent]) -> bool:
-            found.extend(part)
-            return bool(found)
+            events.extend(part)
+            return bool(events)
 
         missing = await self._scan(event_filter, after, take)
-        return EventPage(tuple(found), found[-1].position if found else max(after, end), missing)
+        position = events[-1].position if events else max(after, end)
+        return EventPage(tuple(events), position, missing)
 
     async def search(
         self, event_filter: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
@@ -193,25 +223,14 @@ class EventLog:
             return await self._remote.search(
                 event_filter, limit=limit, offset=offset, reverse=reverse
             )
-        found: list[StoredEvent] = []
-        size, position = 0, self.state_machine.last
-
-        def take(part: Iterator[StoredEvent]) -> bool:
-            nonlocal offset, size, position
-            for event in part:
-                if offset:
-                    offset -= 1
-                    continue
-                found.append(event)
-                size += len(event.record)
-                if len(found) >= limit or size >= limits.RPC_BODY_MAX // 2:
-                    position = event.position
-                    return True
-            return False
-
-        after = position + 1 if reverse else 0
-        missing = await self._scan(event_filter, after, take, reverse=reverse) if limit else 0
-        return EventPage(tuple(found), position, missing)
+        end = self.state_machine.last
+        if not limit:
+            return EventPage((), end)  # This is how `RemoteLog.end` asks for the end.
+        results = _SearchResults(limit=limit, offset=offset)
+        after = end + 1 if reverse else 0
+        missing = await self._scan(event_filter, after, results.take, reverse=reverse)
+        position = results.events[-1].position if results.is_full else end
+        return EventPage(tuple(results.events), position, missing)
 
     async def _scan(
         self,
@@ -230,12 +249,12 @@ class EventLog:
             The number of chunks that were skipped because no node could supply them.
         """
         missing = 0
-        for number, each in enumerate(self._chunks(event_filter, after, reverse=reverse)):
-            if number:
+        for number, candidate in enumerate(self._chunks(event_filter, after, reverse=reverse)):
+            if number > 0:
                 await trio.lowlevel.checkpoint()
-            if not any(map(event_filter.matches_topic, each.topics)):
-                continue
-            chunk = await self.load(each)
+            if not any(map(event_filter.matches_topic, candidate.topics)):
+                continue  # A descriptor lists its chunk's topics, which saves loading the file.
+            chunk = await self.load(candidate)
             if chunk is None:
                 missing += 1
                 continue
@@ -267,7 +286,9 @@ class EventLog:
         return encode(await self._respond(request, request.event_filter))
 
     async def _serve_untrusted_read(self, call: IncomingCall) -> bytes:
-        kernel, request = self._kernel, _decode_request(call.body)
+        """Like `_serve_read`, but return only the events that the client may read."""
+        kernel = self._kernel
+        request = _decode_request(call.body)
         with rejecting_invalid_topics():
             check_patterns(request.event_filter.patterns)
         client = await kernel.gateway.authenticate(call)
@@ -279,6 +300,8 @@ class EventLog:
             *msgspec.structs.astuple(request.event_filter),
             is_readable=cache(partial(may_read, kernel.access)),
         )
+        # A long poll can outlast the permissions with which it began. A change of the rules
+        # cancels it, and the client is authenticated again before it gets the page.
         with kernel.access_control.until_rules_change():
             page = await self._respond(request, readable)
             if await kernel.gateway.authenticate(call) == client:
@@ -333,17 +356,23 @@ class EventLog:
                     await self._changed.wait()
                 await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL)
             try:
-                # Don't delete files that `_expired` is still reading.
-                if self.state_machine.is_paused or (
-                    self._has_old_files and not self._expiring.locked()
-                ):
-                    self._has_old_files = False
-                    await self._store.remove_old()
+                await self._remove_old_files()
                 if self._kernel.log.leads():
-                    free, size = await self._kernel.runtime.disk.space()
-                    is_short = free < min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
-                    # The pause command also enforces the retention policy.
-                    if is_short or self.state_machine.is_paused:
-                        await self._publisher.pause(is_short)
+                    await self._pause_or_resume()
             except (MicroosError, OSError):
                 self._has_old_files = True  # Retry in the next round.
+
+    async def _remove_old_files(self) -> None:
+        # Unless the disk is nearly full, don't delete files that `_expired` is still reading.
+        is_due = self._has_old_files and not self._expiring.locked()
+        if is_due or self.state_machine.is_paused:
+            self._has_old_files = False  # Clear it first, because more may expire meanwhile.
+            await self._store.remove_old()
+
+    async def _pause_or_resume(self) -> None:
+        free, size = await self._kernel.runtime.disk.space()
+        is_short = free < min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
+        # Repeat the command while publishing is paused, because only commands enforce the
+        # retention policy, which is what frees up space.
+        if is_short or self.state_machine.is_paused:
+            await self._publisher.pause(is_short)

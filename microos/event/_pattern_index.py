@@ -58,7 +58,7 @@ class PatternIndex(Generic[K]):
         for segment in topic.split("."):
             following = []
             for branch in reached:
-                if branch.segment == "**":
+                if branch.segment == "**":  # It can absorb any number of further segments.
                     following.append(branch)
                 if segment in branch.children:
                     following.append(branch.children[segment])
@@ -66,13 +66,12 @@ class PatternIndex(Generic[K]):
                     following.append(branch.children["*"])
             reached = _with_empty_matches(following)
         # The trie knows nothing of the topics that wildcards skip, such as dead letters.
-        found = {
-            key: None
-            for branch in reached
-            for key, pattern in branch.keys.items()
-            if topic_matches(pattern, topic)
-        }
-        return list(found)
+        keys: dict[K, None] = {}
+        for branch in reached:
+            for key, pattern in branch.keys.items():
+                if topic_matches(pattern, topic):
+                    keys[key] = None
+        return list(keys)
 
 
 def _with_empty_matches(branches: Iterable[_Branch[K]]) -> dict[_Branch[K], None]:

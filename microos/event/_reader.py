@@ -112,7 +112,8 @@ class StoreReads:
             if page is None:  # The authorization policy or the history has changed.
                 continue
             self.report_missing(page, event_filter)
-            after, events = page.position, self.readable(page.events)
+            after = page.position
+            events = self.readable(page.events)
             if events:
                 return events, after, history
 

@@ -247,6 +247,11 @@ def decode_event(stored: StoredEvent, codec: Codec[T]) -> Event[T]:
 
 def build_event(record: EventRecord, position: int, value: Any, attempt: int = 1) -> Event[Any]:
     """Build an `Event` from a record and its decoded value."""
+    # A span context consists of the trace ID (16 bytes), the span ID (8), the flags (1) and any
+    # propagated headers. It may end early, or be empty.
+    span = record.span
+    trace_flags = span[24] if len(span) > 24 else 0
+    trace_state = unpack_headers(span[25:]).get("tracestate", "") if len(span) > 25 else ""
     return Event(
         record.topic,
         value,
@@ -257,9 +262,9 @@ def build_event(record: EventRecord, position: int, value: Any, attempt: int = 1
         position,
         record.metadata,
         record.content_type,
-        record.span[:16].hex(),
-        record.span[16:24].hex(),
+        span[:16].hex(),
+        span[16:24].hex(),
         attempt,
-        record.span[24] if record.span[24:] else 0,
-        unpack_headers(record.span[25:]).get("tracestate", "") if record.span[25:] else "",
+        trace_flags,
+        trace_state,
     )

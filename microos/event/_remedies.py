@@ -35,19 +35,20 @@ from microos._values import UNTYPED
 from microos.errors import ConflictError, MicroosError, NoQuorumError, RejectedError, UncertainError
 from microos.event._chunk import EventFilter
 from microos.event._delegated import GroupInfo
-from microos.event._group_state_machine import (
+from microos.event._group_commands import (
     DeadLetterState,
     DiscardDeadLetters,
     EventOperator,
     FailedAttempt,
     FailingAction,
     GroupCommandApplied,
-    GroupStateMachine,
     OperatorCommand,
     ResolveDeadLetters,
     ResolveFailing,
     UnackedEvent,
+    finished_attempts,
 )
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._record import (
     BROKER_POSITIONS,
     FAILED_ATTEMPTS,
@@ -130,27 +131,33 @@ class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def stored_topic(self) -> str:
-        return self.topic + DEAD_LETTER_SUFFIX * self.is_dead
+        return self.topic + DEAD_LETTER_SUFFIX if self.is_dead else self.topic
 
     def decode(self) -> FailedEvent:
-        found = FailedEvent(f"{self.position:x}", self.topic, self.attempts, self.error, self.time)
+        failed = FailedEvent(f"{self.position:x}", self.topic, self.attempts, self.error, self.time)
         if self.stored is None:
-            return found
+            return failed
         event = decode_event(self.stored, UNTYPED)
-        if self.is_dead:
-            attempts, error = event.metadata.get(FAILED_ATTEMPTS, ""), FAILED_REASON
-            count = int(attempts) if attempts.isdecimal() and len(attempts) < 10 else 0
-            found = FailedEvent(
-                found.id, self.topic, count, event.metadata.get(error, ""), event.time
-            )
-        return msgspec.structs.replace(
-            found,
-            event_id=event.metadata.get(FAILED_ID, event.id) if self.is_dead else event.id,
+        failed = msgspec.structs.replace(
+            failed,
+            event_id=event.id,
             key=event.key,
             value=event.value,
             origin=event.origin,
             trace=event.trace,
             is_available=True,
+        )
+        if not self.is_dead:
+            return failed
+        # A dead letter describes the failure in its metadata, where a publisher can put any text.
+        attempts = event.metadata.get(FAILED_ATTEMPTS, "")
+        is_number = attempts.isdecimal() and len(attempts) < 10
+        return msgspec.structs.replace(
+            failed,
+            attempts=int(attempts) if is_number else 0,
+            error=event.metadata.get(FAILED_REASON, ""),
+            time=event.time,
+            event_id=event.metadata.get(FAILED_ID, event.id),
         )
 
 
@@ -269,16 +276,21 @@ class EventFailures:
 
     def summarize(self, first: int) -> list[GroupInfo]:
         """Return every group, with a lag of 0, given the result of `first_position`."""
-        found = []
+        groups = []
         for name, group in sorted(self._state_machine.groups.items()):
             failing = self._state_machine.failing(name).values()
-            nodes = tuple(consumer.node for _, consumer in group.consumers)
-            stuck = sum(_is_stuck(*each) for each in failing)
-            dead = self._state_machine.failures[name].count(first)
-            found.append(
-                GroupInfo(name, group.patterns, nodes, 0, len(failing), stuck, dead, group.service)
+            info = GroupInfo(
+                name=name,
+                patterns=group.patterns,
+                consumers=tuple(consumer.node for _, consumer in group.consumers),
+                lag=0,
+                failing=len(failing),
+                stuck=sum(1 for event, error in failing if _is_stuck(event, error)),
+                dead_letters=self._state_machine.failures[name].count(first),
+                service=group.service,
             )
-        return found
+            groups.append(info)
+        return groups
 
     # Listing.
 
@@ -295,17 +307,21 @@ class EventFailures:
         first = await self.first_position() if request.is_dead else 0
         patterns = self._require_group(request.group)
         candidates = self._candidates(request.group, first, is_dead=request.is_dead)
-        found, size, page = list[_FoundFailure](), 0, dict[int, StoredEvent]()
+        visible: list[_FoundFailure] = []
+        size = 0
+        page: dict[int, StoredEvent] = {}
         for i, candidate in enumerate(candidates):
-            if len(found) >= request.limit or size >= limits.RPC_BODY_MAX // 2:
+            if len(visible) >= request.limit or size >= limits.RPC_BODY_MAX // 2:
                 break
             following = candidates[i + 1 : i + FETCH_SIZE]
-            each = await self._load(request.group, patterns, candidate, page, following)
-            topics = [each.stored_topic] if each.topic else patterns
+            failure = await self._load(request.group, patterns, candidate, page, following)
+            # An event whose topic is unknown could be on any of the group's topics.
+            topics = [failure.stored_topic] if failure.topic else patterns
             if all(may_see(self._access, topic) for topic in topics):
-                found.append(each)
-                size += len(each.stored.record) if each.stored else 0
-        return found
+                visible.append(failure)
+                if failure.stored is not None:
+                    size += len(failure.stored.record)
+        return visible
 
     def _require_group(self, name: str) -> tuple[str, ...]:
         """Return the topic patterns of a group that exists and that the caller may read."""
@@ -322,15 +338,8 @@ class EventFailures:
         if is_dead:
             letters = sorted(self._state_machine.failures[group].unresolved(first))
             return [_FoundFailure(position, topic, is_dead=True) for position, topic in letters]
-        found = []
-        for position, (event, error) in sorted(self._state_machine.failing(group).items()):
-            topic, text, time = (error.topic, error.error, error.time) if error else ("", "", 0.0)
-            if event.crashes:
-                text = "the process crashed while it was handling the event"
-            text = text or "too many events are failing to record every error; see `microos logs`"
-            attempts = max(1, event.attempts - event.is_running)
-            found.append(_FoundFailure(position, topic, attempts, text, time))
-        return found
+        failing = sorted(self._state_machine.failing(group).items())
+        return [_describe_failing(event, error) for _, (event, error) in failing]
 
     async def _load(
         self,
@@ -341,22 +350,9 @@ class EventFailures:
         following: Sequence[_FoundFailure] = (),
     ) -> _FoundFailure:
         """Add the event to a failure. `page` caches the last read, which may contain the next."""
-        if self._broker is not None and failure.position >= BROKER_POSITIONS:
-            if failure.position not in page:
-                locations = [
-                    (each.topic, each.position)
-                    for each in (failure, *following)
-                    if EventFilter(patterns).matches_topic(each.topic) and "*" not in each.topic
-                ]
-                page.clear()
-                page.update(await self._broker.fetch(locations))
-        elif failure.position not in page:
-            event_filter = EventFilter((failure.stored_topic,) if failure.is_dead else patterns)
-            after = max(0, failure.position - 1)
-            with on_behalf_of(None):
-                read = await self._store.read(after, event_filter, until=self._clock.now())
+        if failure.position not in page:
             page.clear()
-            page.update((each.position, each) for each in read.events)
+            page.update(await self._read_page(patterns, failure, following))
         stored = page.get(failure.position)
         if stored is None:
             return failure
@@ -364,11 +360,28 @@ class EventFailures:
         record = decode_record(stored.record)
         if not failure.is_dead:
             return msgspec.structs.replace(failure, topic=record.topic, stored=stored)
-        is_genuine = (record.topic, record.metadata.get(FAILED_GROUP)) == (
-            failure.stored_topic,
-            group,
-        )
-        return msgspec.structs.replace(failure, stored=stored) if is_genuine else failure
+        if record.topic != failure.stored_topic or record.metadata.get(FAILED_GROUP) != group:
+            return failure  # The reported position doesn't hold a dead letter of this group.
+        return msgspec.structs.replace(failure, stored=stored)
+
+    async def _read_page(
+        self, patterns: tuple[str, ...], failure: _FoundFailure, following: Sequence[_FoundFailure]
+    ) -> dict[int, StoredEvent]:
+        """Read a failure's event and some later ones, and return them by position."""
+        if self._broker is not None and failure.position >= BROKER_POSITIONS:
+            # A consumer named these topics, so accept only those that its group consumes.
+            group_filter = EventFilter(patterns)
+            locations = [
+                (each.topic, each.position)
+                for each in (failure, *following)
+                if group_filter.matches_topic(each.topic) and "*" not in each.topic
+            ]
+            return await self._broker.fetch(locations)
+        event_filter = EventFilter((failure.stored_topic,) if failure.is_dead else patterns)
+        after = max(0, failure.position - 1)
+        with on_behalf_of(None):
+            page = await self._store.read(after, event_filter, until=self._clock.now())
+        return {stored.position: stored for stored in page.events}
 
     # Retrying and skipping.
 
@@ -394,40 +407,60 @@ class EventFailures:
         self._access.require_scope(operation, "microos:event:write")
 
     async def _resolve(self, request: _ResolveRequest) -> bool:
-        group, position, timeout = request.group, request.position, request.timeout
-        patterns, by = self._require_group(group), self.operator()
-        candidates = self._candidates(group, 0, is_dead=False)
-        candidates += self._candidates(group, 0, is_dead=True)
-        found = next((each for each in candidates if each.position == position), None)
-        if found is None:
+        """Retry or skip one failure, and return False if there was nothing to do."""
+        group = request.group
+        patterns = self._require_group(group)
+        by = self.operator()
+        candidates = self._candidates(group, first=0, is_dead=False)
+        candidates += self._candidates(group, first=0, is_dead=True)
+        failure = next((each for each in candidates if each.position == request.position), None)
+        if failure is None:
             return False
-        found = await self._load(group, patterns, found, {})
-        require_read(self._access, [found.stored_topic] if found.topic else patterns)
-        if not found.is_dead:
-            command = ResolveFailing(group, position, request.action, by)
-            return bool((await self._execute(command, timeout)).accepted)
-        if request.action == "dead-letter":
-            return False
-        if request.action == "skip":
-            skip = ResolveDeadLetters(group, found.topic, (position,), "skipped", by)
-            if (await self._execute(skip, timeout)).accepted:
-                return True
-            if any(each.position == position for each in self._candidates(group, 0, is_dead=True)):
-                raise ConflictError(
-                    f"dead letter {position:x} is being retried; if that retry was interrupted, "
-                    f"finish it with `microos event retry {group} {position:x}`"
-                )
-            return False
-        require_write(self._access, found.topic)
-        if found.stored is None:
+        failure = await self._load(group, patterns, failure, page={})
+        require_read(self._access, [failure.stored_topic] if failure.topic else patterns)
+        if not failure.is_dead:
+            command = ResolveFailing(group, failure.position, request.action, by)
+            result = await self._execute(command, request.timeout)
+            return bool(result.accepted)
+        match request.action:
+            case "skip":
+                return await self._skip_dead_letter(group, failure, by, request.timeout)
+            case "retry":
+                return await self._retry_dead_letter(group, failure, by, request.timeout)
+            case "dead-letter":
+                return False
+
+    async def _skip_dead_letter(
+        self, group: str, letter: _FoundFailure, by: EventOperator, timeout: float
+    ) -> bool:
+        position = letter.position
+        command = ResolveDeadLetters(group, letter.topic, (position,), "skipped", by)
+        result = await self._execute(command, timeout)
+        if result.accepted:
+            return True
+        # A dead letter that can't be skipped although it is unresolved has been claimed by a retry.
+        unresolved = self._candidates(group, first=0, is_dead=True)
+        if any(each.position == position for each in unresolved):
+            raise ConflictError(
+                f"dead letter {position:x} is being retried; if that retry was interrupted, "
+                f"finish it with `microos event retry {group} {position:x}`"
+            )
+        return False
+
+    async def _retry_dead_letter(
+        self, group: str, letter: _FoundFailure, by: EventOperator, timeout: float
+    ) -> bool:
+        require_write(self._access, letter.topic)
+        if letter.stored is None:
             raise RejectedError(
-                f"dead letter {position:x} has expired or is unavailable on all nodes, so it can "
-                "only be skipped"
+                f"dead letter {letter.position:x} has expired or is unavailable on all nodes, so "
+                "it can only be skipped"
             )
         with MultiStepChange() as change:
-            letters = [found.stored]
-            count = await self._republish(group, found.topic, letters, set(), by, timeout, change)
-        return bool(count)
+            count = await self._republish(
+                group, letter.topic, [letter.stored], set(), by, timeout, change
+            )
+        return count > 0
 
     async def discard(self, group: str, timeout: float) -> int:
         """See `Events.discard`."""
@@ -446,9 +479,12 @@ class EventFailures:
     async def _discard(self, request: _DiscardRequest) -> int:
         first = await self.first_position()
         self._require_group(request.group)
-        failures, by, count = self._state_machine.failures[request.group], self.operator(), 0
+        failures = self._state_machine.failures[request.group]
+        by = self.operator()
+        listed_topics = {topic for _, topic in failures.unresolved(first)}
+        count = 0
         with MultiStepChange() as change:
-            for topic in sorted({*failures.unlisted, *(t for _, t in failures.unresolved(first))}):
+            for topic in sorted(listed_topics.union(failures.unlisted)):
                 if may_see(self._access, topic + DEAD_LETTER_SUFFIX):
                     command = DiscardDeadLetters(request.group, topic, first, by)
                     count += (await self._execute(command, request.timeout)).discarded
@@ -471,29 +507,34 @@ class EventFailures:
         require_read(self._access, [request.topic + DEAD_LETTER_SUFFIX])
 
     async def _retry_topic(self, request: _RetryRequest) -> int:
-        topic, by, count = request.topic, self.operator(), 0
-        letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
+        topic = request.topic
+        by = self.operator()
+        dead_letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
+        count = 0
+        # `_authorize_retry` has checked the operator, so the rest happens on this node's authority.
         with on_behalf_of(None), MultiStepChange() as change:
-            first = await self._store.search(letters, limit=1)
-            if not first.events:
+            oldest = await self._store.search(dead_letters, limit=1)
+            if not oldest.events:
                 return 0
-            # The state machine knows nothing about the dead letters of deleted groups.
-            done = {
-                record.id
-                async for page in self._scan(EventFilter((topic,)), first.events[0].position)
-                for found in page
-                if original_id(record := decode_record(found.record))
-            }
-            async for page in self._scan(letters, 0):
-                groups: dict[str, list[StoredEvent]] = {}
-                for found in page:
-                    group = decode_record(found.record).metadata.get(FAILED_GROUP, "")
-                    groups.setdefault(group, []).append(found)
-                for group, events in groups.items():
+            # The state machine knows nothing about the dead letters of deleted groups, so look in
+            # the log for those that have been retried already.
+            done = await self._redelivery_ids(topic, after=oldest.events[0].position)
+            async for page in self._scan(dead_letters, 0):
+                for group, letters in _by_group(page).items():
                     count += await self._republish(
-                        group, topic, events, done, by, request.timeout, change
+                        group, topic, letters, done, by, request.timeout, change
                     )
         return count
+
+    async def _redelivery_ids(self, topic: str, *, after: int) -> set[str]:
+        """Return the IDs under which dead letters have been republished to a topic."""
+        ids = set()
+        async for page in self._scan(EventFilter((topic,)), after):
+            for stored in page:
+                record = decode_record(stored.record)
+                if original_id(record):
+                    ids.add(record.id)
+        return ids
 
     async def _republish(
         self,
@@ -511,6 +552,7 @@ class EventFailures:
             done: The IDs of the redeliveries that are known to have been published already.
             change: Records what has taken effect.
         """
+        # A deleted group has no state to update, so each of its steps counts as accepted.
         is_tracked = group in self._state_machine.groups
 
         async def mark(state: DeadLetterState, positions: Sequence[int]) -> Sequence[int]:
@@ -519,6 +561,7 @@ class EventFailures:
             command = ResolveDeadLetters(group, topic, tuple(positions), state, by)
             return (await self._execute(command, timeout)).accepted
 
+        # Claim the dead letters first, so that nobody can skip one that is being republished.
         earlier_progress = change.progress
         claimed = await mark("retrying", [each.position for each in letters])
         if claimed:
@@ -532,7 +575,9 @@ class EventFailures:
             await mark("unresolved", new)  # Nothing was stored, so they can be skipped again.
             change.progress = earlier_progress
             raise
-        return len(set(new).intersection(await mark("retried", claimed)))
+        # Of concurrent retries, only the one that marks a dead letter as retried counts it.
+        retried = await mark("retried", claimed)
+        return len(set(new).intersection(retried))
 
     async def _delegate(self, remedy: MemberQuery[Q, R], request: Q, timeout: float) -> R:
         """Have a member carry out an untrusted client's request."""
@@ -553,11 +598,33 @@ class EventFailures:
             return await self._kernel.log.execute(GroupStateMachine, command, timeout=timeout)
 
 
+def _describe_failing(event: UnackedEvent, error: FailedAttempt | None) -> _FoundFailure:
+    if event.crashes:
+        text = "the process crashed while it was handling the event"
+    elif error is not None and error.error:
+        text = error.error
+    else:
+        text = "too many events are failing to record every error; see `microos logs`"
+    attempts = max(1, finished_attempts(event))
+    if error is None:
+        return _FoundFailure(event.position, topic="", attempts=attempts, error=text)
+    return _FoundFailure(event.position, error.topic, attempts, text, error.time)
+
+
+def _by_group(letters: Sequence[StoredEvent]) -> dict[str, list[StoredEvent]]:
+    """Sort dead letters by the group that failed to handle them."""
+    groups: dict[str, list[StoredEvent]] = {}
+    for letter in letters:
+        group = decode_record(letter.record).metadata.get(FAILED_GROUP, "")
+        groups.setdefault(group, []).append(letter)
+    return groups
+
+
 def _is_stuck(event: UnackedEvent, error: FailedAttempt | None) -> bool:
     if error is None:  # The process crashed, or a great many events are failing.
-        return event.attempts - event.is_running >= 2
+        return finished_attempts(event) >= 2
     has_persisted = error.is_final or error.time - error.since >= STUCK_DURATION
-    return has_persisted or event.attempts - event.is_running >= STUCK_ATTEMPTS
+    return has_persisted or finished_attempts(event) >= STUCK_ATTEMPTS
 
 
 def _redelivery_record(dead: StoredEvent, topic: str) -> EventRecord:

@@ -41,6 +41,7 @@ from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._chunk import EventChunk
 from microos.event._chunk_store import ChunkStore
 from microos.event._state_machine import ClosedChunk, EventStateMachine
+from microos.event._topic import PLATFORM_PREFIX
 from microos.gossip.members import GossipMember, MemberState
 
 CHUNK = "microos.event.chunk"
@@ -106,6 +107,16 @@ class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
         return last <= self.last and self.lacking[index : index + 1] != (first,)
 
 
+class _ReplicaCount(msgspec.Struct):
+    """How far the handover of one chunk has come among the nodes that stay."""
+
+    holders: int = 0
+    candidates: int = 0
+    """The nodes that lack the chunk and haven't declined it."""
+    healthy_candidates: int = 0
+    """Those of them that respond, hold a log and have disk space."""
+
+
 _decode_inventory: Decoder[ChunkInventory] = Decoder(ChunkInventory)
 _decode_range: Decoder[ChunkRange] = Decoder(ChunkRange)
 
@@ -155,14 +166,13 @@ class ChunkReplication:
 
     def _peers(self) -> list[GossipMember]:
         """Return the other nodes that may hold events, including starting and stopping ones."""
-        return [
-            member
-            for member in self._kernel.members.all()
-            if member.state <= MemberState.SUSPECT
-            and member.node_id != self._kernel.node_id
-            and not member.is_client
-            and advert_of(member).has_log
-        ]
+        peers = []
+        for member in self._kernel.members.all():
+            is_live = member.state <= MemberState.SUSPECT
+            is_other_member = member.node_id != self._kernel.node_id and not member.is_client
+            if is_live and is_other_member and advert_of(member).has_log:
+                peers.append(member)
+        return peers
 
     # Fetching.
 
@@ -187,7 +197,8 @@ class ChunkReplication:
 
     async def _catch_up(self) -> None:
         """Fetch chunks until none is missing."""
-        retries, stalled_since = 0, inf
+        retries = 0
+        stalled_since = inf
         while True:
             self._wakeup = trio.Event()
             # Flush chunks to disk first, because a snapshot from the leader may replace the Raft
@@ -201,25 +212,27 @@ class ChunkReplication:
             peers = [member.node_id for member in self._peers()]
             inventories = await self._request_inventories(peers)
             if await self._fetch_all(missing, inventories):
-                retries, stalled_since = 0, inf
+                retries = 0
+                stalled_since = inf
                 continue
+
             now = self._clock.now()
-            is_absent = len(inventories) == len(peers) and not any(
-                each.includes(closed.first, closed.last)
-                for closed in missing
-                for each in inventories.values()
-            )
+            all_responded = len(inventories) == len(peers)
+            is_absent = all_responded and not any(_holders(each, inventories) for each in missing)
+            patience = 0.0 if is_absent else UNREACHABLE_AFTER
             # A single failed round is inconclusive, because a chunk may move between nodes while we
-            # are querying them.
-            if now - stalled_since >= (0.0 if is_absent else UNREACHABLE_AFTER):
+            # are querying them. That is why `stalled_since` is only set after this test.
+            if now - stalled_since >= patience:
                 self._give_up(missing)
             # Until the node has joined, its list of peers is incomplete.
             may_give_up = self._has_joined and not self._storage_error
             stalled_since = min(stalled_since, now) if may_give_up else inf
+
             backoff = UNAVAILABLE_BACKOFF if self._unavailable else FETCH_BACKOFF
             delay = backoff.delay(retries)
             if delay < backoff.maximum:
                 retries += 1
+            # `wake` cuts the backoff short, but a stopping node triggers it with every poll.
             await self._clock.sleep_until(now + backoff.initial)
             with self._clock.timeout_at(now + delay):
                 await self._wakeup.wait()
@@ -261,12 +274,14 @@ class ChunkReplication:
         self, missing: Sequence[ClosedChunk], inventories: dict[NodeId, ChunkInventory]
     ) -> bool:
         """Fetch chunks from the nodes that hold them, and return whether any were stored."""
-        queue, sources, has_stored = iter(missing), dict(inventories), False
+        queue = iter(missing)  # The workers share this iterator, so each chunk goes to only one.
+        sources = dict(inventories)
+        has_stored = False
 
         async def work() -> None:
             nonlocal has_stored
             for closed in queue:
-                nodes = [n for n, h in sources.items() if h.includes(closed.first, closed.last)]
+                nodes = _holders(closed, sources)
                 if not nodes:
                     continue
                 node_id = self._random.choice(nodes)
@@ -280,7 +295,7 @@ class ChunkReplication:
                     await self._store.add(closed, data)
                 except StorageError as error:
                     self._storage_error = str(error)
-                    sources.clear()
+                    sources.clear()  # This stops the other workers too.
                     return
                 has_stored = True
 
@@ -302,12 +317,10 @@ class ChunkReplication:
 
     async def _fetch_from(self, node_id: NodeId, closed: ClosedChunk) -> bytes | None:
         """Fetch a chunk's file in parts that are small enough not to clog the link."""
-        if node_id not in self._windows:
-            peers = {member.node_id for member in self._peers()}
-            self._windows = {n: window for n, window in self._windows.items() if n in peers}
-        window = self._windows.setdefault(node_id, TransferWindow(WINDOW_MAX))
+        window = self._window_for(node_id)
         data = bytearray()
         while len(data) <= limits.RPC_BODY_MAX:
+            # Concurrent fetches from one node share its window.
             part = ChunkRange(closed.file, len(data), window.size // CONCURRENT_FETCHES)
             sent_at = self._clock.now()
             try:
@@ -319,10 +332,17 @@ class ChunkReplication:
             data += response.body
             window.measure(sent_at, self._clock.now())
             window.acknowledge(len(response.body), CONCURRENT_FETCHES * len(response.body))
-            if len(response.body) < part.size:
+            if len(response.body) < part.size:  # This is the end of the file.
                 return bytes(data) if xxh3(bytes(data)) == closed.digest else None
-        self._windows.pop(node_id, None)
+        self._windows.pop(node_id, None)  # After a failure, start again with a small window.
         return None
+
+    def _window_for(self, node_id: NodeId) -> TransferWindow:
+        if node_id not in self._windows:
+            # Forget the nodes that have gone before adding one, which bounds the dictionary.
+            peers = {member.node_id for member in self._peers()}
+            self._windows = {peer: each for peer, each in self._windows.items() if peer in peers}
+        return self._windows.setdefault(node_id, TransferWindow(WINDOW_MAX))
 
     # Handover.
 
@@ -339,36 +359,22 @@ class ChunkReplication:
         `_cluster/shutdown/vote_handover.py`.
         """
         held = [closed for closed in self._state_machine.closed if self._store.holds(closed)]
-        staying = {
-            member.node_id: advert_of(member)
-            for member in self._kernel.members.staying()
-            if not (
-                member.node_id in self._recipients and self._recipients[member.node_id].is_stopping
-            )
-        }
+        staying = self._staying()
         if not staying:
             return self._unclaimed(held)
         if held and self._handover_end is None:
             self._handover_end = self._state_machine.last
             self._kernel.tasks.spawn(self._poll_recipients)
-        remaining, only_here = 0, []
+        remaining = 0
+        only_here = []
         for closed in held:
-            last = min(closed.last, self._handover_end or 0)
-            holders = expected = candidates = 0
-            for node_id, advert in staying.items():
-                inventories = self._recipients.get(node_id)
-                if inventories is not None and inventories.includes(closed.first, last):
-                    holders += 1
-                elif inventories is None or closed.first > inventories.declined:
-                    candidates += 1
-                    is_able = advert.has_log and advert.writable
-                    expected += is_able and node_id not in self._unresponsive
-            # Wait for an unhealthy node only if the chunk would otherwise be lost.
-            remaining += max(0, min(REPLICAS - holders, expected)) or (
-                not holders and candidates > 0
-            )
-            if not holders and candidates:
+            replicas = self._count_replicas(closed, staying)
+            awaited = max(0, min(REPLICAS - replicas.holders, replicas.healthy_candidates))
+            if replicas.candidates and not replicas.holders:
                 only_here.append(closed)
+                # Wait for an unhealthy node only if the chunk would otherwise be lost.
+                awaited = max(awaited, 1)
+            remaining += awaited
         if not remaining:
             return None
         return HandoverBacklog(
@@ -380,10 +386,36 @@ class ChunkReplication:
             is_at_risk=bool(only_here),
         )
 
+    def _staying(self) -> dict[NodeId, RingAdvert]:
+        """Return the nodes that can take over chunks, because they aren't stopping themselves."""
+        staying = {}
+        for member in self._kernel.members.staying():
+            # A node's inventory may reveal that it is stopping before gossip does.
+            inventory = self._recipients.get(member.node_id)
+            if inventory is None or not inventory.is_stopping:
+                staying[member.node_id] = advert_of(member)
+        return staying
+
+    def _count_replicas(
+        self, closed: ClosedChunk, staying: Mapping[NodeId, RingAdvert]
+    ) -> _ReplicaCount:
+        last = min(closed.last, self._handover_end or 0)
+        count = _ReplicaCount()
+        for node_id, advert in staying.items():
+            inventory = self._recipients.get(node_id)
+            if inventory is not None and inventory.includes(closed.first, last):
+                count.holders += 1
+            elif inventory is None or closed.first > inventory.declined:
+                count.candidates += 1
+                if advert.has_log and advert.writable and node_id not in self._unresponsive:
+                    count.healthy_candidates += 1
+        return count
+
     def _unclaimed(self, held: Sequence[ClosedChunk]) -> HandoverBacklog | None:
         """Report the application events that would be lost when the last nodes shut down."""
         chunks: list[EventChunk | ClosedChunk] = [*held, self._state_machine.open]
-        count = len({t for chunk in chunks for t in chunk.topics if not t.startswith("microos.")})
+        topics = {topic for chunk in chunks for topic in chunk.topics}
+        count = sum(1 for topic in topics if not topic.startswith(PLATFORM_PREFIX))
         if not count or self._kernel.log.is_durable():
             return None
         description = f"the retained events of {count} topics"
@@ -391,12 +423,14 @@ class ChunkReplication:
 
     def _obstacle(self, staying: Mapping[NodeId, RingAdvert]) -> str:
         names = names_of(self._kernel.members.all())
-        return "; ".join(
-            f"{names.get(node_id, node_id)} "
-            + ("is not responding" if advert.writable else "is out of disk space")
-            for node_id, advert in staying.items()
-            if node_id in self._unresponsive or not advert.writable
-        )
+        problems = []
+        for node_id, advert in staying.items():
+            name = names.get(node_id, node_id)
+            if not advert.writable:
+                problems.append(f"{name} is out of disk space")
+            elif node_id in self._unresponsive:
+                problems.append(f"{name} is not responding")
+        return "; ".join(problems)
 
     async def _poll_recipients(self) -> None:
         """Poll the remaining nodes for their chunk inventories until this node exits."""
@@ -406,15 +440,17 @@ class ChunkReplication:
                 for member in self._kernel.members.staying()
                 if advert_of(member).has_log
             ]
-            fetched = self._fetched.copy()
+            fetched_before = self._fetched.copy()
             inventories = await self._request_inventories(nodes)
             self._recipients |= inventories
             # On a slow link, the inventory may time out while the chunks are still moving.
-            self._unresponsive = set(nodes) - inventories.keys() - set(self._fetched - fetched)
-            for node_id, each in inventories.items():
-                if each.last < (self._handover_end or 0):
-                    furthest = self._catching_up.get(node_id, each.progress)
-                    self._catching_up[node_id] = max(furthest, each.progress)
+            fetching = set(self._fetched - fetched_before)
+            self._unresponsive = set(nodes) - inventories.keys() - fetching
+            for node_id, inventory in inventories.items():
+                # A node that is still catching up with the Raft log counts as making progress.
+                if inventory.last < (self._handover_end or 0):
+                    furthest = self._catching_up.get(node_id, inventory.progress)
+                    self._catching_up[node_id] = max(furthest, inventory.progress)
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     # Request handling.
@@ -426,9 +462,12 @@ class ChunkReplication:
     def _send_inventory(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         if body == encode(True):
             self.wake()  # The sender is shutting down, so fetch its chunks while we still can.
-        closed, assigned = self._state_machine.closed, self._store.assigned()
+        closed = self._state_machine.closed
+        assigned = self._store.assigned()
         lacking = tuple(each.first for each in closed if not self._store.holds(each))
-        declined = closed[-len(assigned) - 1].first if len(assigned) < len(closed) else 0
+        # The assigned chunks are the newest ones, and all before them are declined.
+        declined_count = len(closed) - len(assigned)
+        declined = closed[declined_count - 1].first if declined_count else 0
         progress = self._kernel.log.progress()
         return encode(
             ChunkInventory(self._state_machine.last, lacking, declined, self._is_stopping, progress)
@@ -438,7 +477,7 @@ class ChunkReplication:
         part = _decode_range(call.body)
         data = self._served.pop(part.file, None) or await self._read_chunk(part.file)
         end = part.offset + part.size
-        if end <= len(data):
+        if end <= len(data):  # The caller will ask for another part.
             self._served[part.file] = data
             if len(self._served) > SERVED_MAX:
                 del self._served[next(iter(self._served))]
@@ -457,6 +496,14 @@ class ChunkReplication:
             if data is not None:
                 return data
         raise UnavailableError("chunk not found on this node; try another node")
+
+
+def _holders(closed: ClosedChunk, inventories: Mapping[NodeId, ChunkInventory]) -> list[NodeId]:
+    return [
+        node_id
+        for node_id, inventory in inventories.items()
+        if inventory.includes(closed.first, closed.last)
+    ]
 
 
 def _describe(chunks: Sequence[ClosedChunk]) -> str:

@@ -242,14 +242,16 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
     def _publish(self, body: PublishEvents, stamp: CommandStamp, events: list[object]) -> Result:
         decoded = [decode_record(record) for record in body.records]
         self._ids.expire(stamp.time)
+        # Nothing below may fail, because a command's events are appended atomically.
         self._require_room(decoded, body.records)
         positions: list[int] = []
         repeated: list[int] = []
         for record, event in zip(body.records, decoded, strict=True):
-            known = self._ids.find(event.topic, event.id) if event.id else None
-            if known is not None:
+            # Look each ID up only now, because it may repeat an earlier one of the same command.
+            original = self._ids.find(event.topic, event.id) if event.id else None
+            if original is not None:
                 repeated.append(len(positions))
-                positions.append(known)
+                positions.append(original)
                 continue
             position = self.last = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
             positions.append(position)
@@ -261,6 +263,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
 
     def _require_room(self, decoded: list[EventRecord], records: tuple[bytes, ...]) -> None:
         """Reject the events if they would exceed a limit or quota."""
+        # Duplicates take no room, so a publisher's retry succeeds even if the log is full.
         new = [
             (event, len(record))
             for event, record in zip(decoded, records, strict=True)
@@ -273,18 +276,24 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 "retention with `microos event retention --size`",
                 reason="quota",
             )
-        if len(self._ids) + sum(bool(event.id) for event, _ in new) > limits.EVENT_IDS_MAX:
+        new_ids = sum(1 for event, _ in new if event.id)
+        if len(self._ids) + new_ids > limits.EVENT_IDS_MAX:
             raise OverloadedError(
                 f"more than {limits.EVENT_IDS_MAX} events with explicit IDs were published within "
                 "ten minutes; reduce the publish rate or omit `id=`"
             )
+        self._require_quotas(new)
+
+    def _require_quotas(self, new: list[tuple[EventRecord, int]]) -> None:
+        """Reject events, given with their sizes, if they would take a topic past its quota."""
         added: dict[str, int] = {}
         for event, size in new:
             if event.topic in self.retention.quotas:
                 added[event.topic] = added.get(event.topic, 0) + size
         for topic, size in added.items():
             quota = self.retention.quotas[topic]
-            used = self._topics.get(topic, 0) + sum(c.topics.get(topic, 0) for c in self.closed)
+            used = self._topics.get(topic, 0)
+            used += sum(closed.topics.get(topic, 0) for closed in self.closed)
             if used + size > quota:
                 raise LimitError(
                     f"topic {topic!r} would exceed its quota of {quota} bytes ({used} in use); "
@@ -294,19 +303,23 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 )
 
     def _append(self, event: EventRecord, stored: StoredEvent, stamp: CommandStamp) -> None:
+        """Add an event to the open chunk, or to a new one if that chunk is full or too old."""
         chunk = self.open
-        if len(chunk) and (
-            chunk.size >= CHUNK_BYTES
-            or len(chunk) >= limits.EVENTS_PER_CHUNK
-            or (len(chunk.topics) >= CHUNK_TOPICS and event.topic not in chunk.topics)
-            or stamp.time - self._started_at
-            >= self.retention.seconds * SECOND // CHUNKS_PER_RETENTION
-        ):
-            self._close(stamp)
-            chunk = self.open
+        if len(chunk):
+            is_full = chunk.size >= CHUNK_BYTES or len(chunk) >= limits.EVENTS_PER_CHUNK
+            has_no_room_for_topic = (
+                len(chunk.topics) >= CHUNK_TOPICS and event.topic not in chunk.topics
+            )
+            # Only closed chunks expire, so a quiet log would otherwise keep its events too long.
+            age_max = self.retention.seconds * SECOND // CHUNKS_PER_RETENTION
+            if is_full or has_no_room_for_topic or stamp.time - self._started_at >= age_max:
+                self._close(stamp)
+                chunk = self.open
         if not len(chunk):
-            self._started_at, self._times = stamp.time, (event.time, event.time)
-        self._times = min(self._times[0], event.time), max(self._times[1], event.time)
+            self._started_at = stamp.time
+            self._times = (event.time, event.time)
+        earliest, latest = self._times
+        self._times = (min(earliest, event.time), max(latest, event.time))
         self._topics[event.topic] = self._topics.get(event.topic, 0) + len(stored.record)
         chunk.add(event.topic, stored)
 
@@ -323,7 +336,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         if self.keeps_files:
             self._unsaved[closed.file] = data
         self.cache(closed, chunk)
-        self.open, self._topics = EventChunk(), {}
+        self.open = EventChunk()
+        self._topics = {}  # The descriptor now owns the old dictionary.
 
     def _remove_old(self, stamp: CommandStamp, events: list[object]) -> None:
         oldest = stamp.time - self.retention.seconds * SECOND

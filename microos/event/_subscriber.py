@@ -54,19 +54,18 @@ from microos.event._attempts import Attempt, AttemptRunner
 from microos.event._chunk import EventChunk, EventFilter
 from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._follower import next_page
-from microos.event._group_state_machine import (
+from microos.event._group_commands import (
     Command,
     CommitOffsets,
     FailedAttempt,
-    GroupChanged,
     GroupCommandApplied,
-    GroupStateMachine,
-    Intervention,
     JoinGroup,
     LeaveGroup,
     NewDeadLetter,
     PartitionProgress,
 )
+from microos.event._group_failures import Intervention
+from microos.event._group_state_machine import GroupChanged, GroupPartition, GroupStateMachine
 from microos.event._record import (
     FAILED_GROUP,
     PARTITIONS,
@@ -163,7 +162,8 @@ class ConsumerGroups:
 
     async def _watch(self) -> None:
         """Suspend this node's consumers whenever it is unable to read new events."""
-        clock, observe = self.kernel.runtime.clock, self.kernel.runtime.observe
+        clock = self.kernel.runtime.clock
+        observe = self.kernel.runtime.observe
         while True:
             await clock.sleep_until(next_second(clock.now() + ACCESS_CHECK_INTERVAL - 1))
             if not any(consumer.core for consumer in self.consumers):
@@ -173,7 +173,7 @@ class ConsumerGroups:
                 for consumer in self.consumers:
                     consumer.stall()
                 while await self._check_access():
-                    pass
+                    pass  # A check that fails takes `ACCESS_CHECK_TIMEOUT`, so this doesn't spin.
                 log_event(observe, "info", "event.consumers_resumed")
             for consumer in self.consumers:
                 consumer.resume()
@@ -195,15 +195,11 @@ class ConsumerGroups:
                 except MicroosError as error:
                     reason = str(error)
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
-        return (
-            self.kernel.readiness.reason()
-            or reason
-            or (
-                "this node failed to catch up with the event log "
-                f"within {ACCESS_CHECK_TIMEOUT:g} s; "
-                "check the node's disk and network connectivity"
-            )
+        timed_out = (
+            f"this node failed to catch up with the event log within {ACCESS_CHECK_TIMEOUT:g} s; "
+            "check the node's disk and network connectivity"
         )
+        return self.kernel.readiness.reason() or reason or timed_out
 
     async def expired(self, chunk: EventChunk) -> None:
         """Report, for each group, the unhandled events in a chunk that retention has removed."""
@@ -333,7 +329,8 @@ class GroupConsumer:
 
     def stall(self) -> None:
         """Leave the group once the running handlers finish, and don't rejoin until `resume`."""
-        self._can_read, self._has_stalled = False, True
+        self._can_read = False
+        self._has_stalled = True
         self.notify()
 
     def resume(self) -> None:
@@ -359,7 +356,7 @@ class GroupConsumer:
                 if not isinstance(error, UnavailableError) and str(error) != rejection:
                     rejection = str(error)  # Log each rejection once, not on every retry.
                     self._report_failure("", rejection)
-                    self.has_joined.set()
+                    self.has_joined.set()  # A rejected consumer mustn't keep the node unready.
                 with self._leases.stopping.cancels():
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         self._leases.settle(self)
@@ -396,25 +393,28 @@ class GroupConsumer:
                 await self._join(session)
                 self.session = session
                 self.has_joined.set()
-                async with trio.open_nursery() as nursery:
-                    dispatcher = self._start_dispatcher(core, session, nursery)
-                    nursery.start_soon(self._read, core, dispatcher)
-                    nursery.start_soon(self._commit_offsets, core, session, dispatcher)
-                    if self._lost is not None and self._lost.session.id != session.id:
-                        nursery.start_soon(
-                            self._lost.release, self._kernel, self._groups.state_machine
-                        )
-                    await self._work(core, session, dispatcher)
-                    nursery.cancel_scope.cancel()
+                await self._run_membership(core, session)
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
                 self.core = self.session = None
                 if session.lost:
+                    # It may still own its partitions, which the next membership will release.
                     leave = LeaveGroup(declared.group, self._number)
                     self._lost = LostMembership(session, leave, self._unsettled_attempts())
                 for each in self._groups.consumers:
-                    each.notify()
+                    each.notify()  # It may be waiting for this one to stop isolating a suspect.
                 unregister()
+
+    async def _run_membership(self, core: ConsumerCore, session: NodeSession) -> None:
+        """Read, dispatch and commit until the consumer has released its partitions to leave."""
+        async with trio.open_nursery() as nursery:
+            dispatcher = self._start_dispatcher(core, session, nursery)
+            nursery.start_soon(self._read, core, dispatcher)
+            nursery.start_soon(self._commit_offsets, core, session, dispatcher)
+            if self._lost is not None and self._lost.session.id != session.id:
+                nursery.start_soon(self._lost.release, self._kernel, self._groups.state_machine)
+            await self._work(core, session, dispatcher)
+            nursery.cancel_scope.cancel()
 
     def _start_dispatcher(
         self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery
@@ -432,33 +432,38 @@ class GroupConsumer:
 
     async def _join(self, session: NodeSession) -> None:
         """Join the group, creating it if it doesn't exist."""
-        name, patterns, start = self.declared.group, self.declared.patterns, self.declared.start
-        if start is None and all(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
-            start = "latest"
         end = await self._store.end()
-        after, platform_after = end if start == "latest" else 0, 0 if start else end
-        service, local = self.declared.name.rpartition(".")[0], self._kernel.local
-        client_id = local.node_id if local.is_untrusted else ""
-        join = JoinGroup(
-            name,
-            self._number,
-            after,
-            self._groups.name,
-            patterns,
-            platform_after,
-            service,
-            client_id,
-            self._clock.wall() if start == "latest" else 0.0,
-            self._clock.wall(),
-        )
+        join = self._join_command(end)
         joined = await self._submit(session, join)
-        group = self._groups.state_machine.groups.get(name)
+        group = self._groups.state_machine.groups.get(self.declared.group)
         consumer = session.id, self._number
         if group is None or group.consumer(consumer) is None:
             return  # The session has ended, or this node stalled and is leaving the group.
         self._filter = group.event_filter()
         if joined.has_created:
-            self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
+            self._kernel.tasks.spawn(partial(self._log_backlog, join.position, end))
+
+    def _join_command(self, end: int) -> JoinGroup:
+        """Return the command to join the group, given the position of the newest event."""
+        declared = self.declared
+        start = declared.start
+        if start is None and all(each.startswith(PLATFORM_PREFIX) for each in declared.patterns):
+            start = "latest"
+        service, _, _ = declared.name.rpartition(".")
+        local = self._kernel.local
+        return JoinGroup(
+            group=declared.group,
+            consumer=self._number,
+            position=end if start == "latest" else 0,
+            node=self._groups.name,
+            patterns=declared.patterns,
+            # By default, a new group replays the application's events but not the platform's.
+            platform_after=end if start is None else 0,
+            service=service,
+            client_id=local.node_id if local.is_untrusted else "",
+            since=self._clock.wall() if start == "latest" else 0.0,
+            time=self._clock.wall(),
+        )
 
     async def _log_backlog(self, after: int, end: int) -> None:
         """Log a new group's backlog by counting its events between two positions."""
@@ -484,7 +489,9 @@ class GroupConsumer:
         """Dispatch events until the consumer must leave and has released all its partitions."""
         while not (self._must_leave and not core.partitions):
             self._changed = trio.Event()
-            if has_changed := not self._is_assigned:
+            has_changed = not self._is_assigned
+            if has_changed:
+                # Set this first, so that a `notify` during `_assign` causes another round.
                 self._is_assigned = True
                 await self._assign(core, session)
             dispatcher.dispatch(self._interventions if has_changed else None)
@@ -534,32 +541,44 @@ class GroupConsumer:
 
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
         """Reconcile the core's partitions with the replicated assignment."""
-        owned = self._groups.state_machine.owned(self.declared.group, (session.id, self._number))
-        group = self._groups.state_machine.groups.get(self.declared.group)
-        is_evicted = group is None or group.consumer((session.id, self._number)) is None
+        state_machine = self._groups.state_machine
+        name = self.declared.group
+        consumer_id = (session.id, self._number)
+        owned = state_machine.owned(name, consumer_id)
+        group = state_machine.groups.get(name)
+        is_evicted = group is None or group.consumer(consumer_id) is None
         if is_evicted and not self._has_stalled:
             self._leave_denied()  # Another service has reclaimed the group's name.
-        failures = self._groups.state_machine.failures.get(self.declared.group)
+        failures = state_machine.failures.get(name)
         self._interventions = {} if failures is None else failures.interventions
+
         must_leave = self._must_leave
-        new = [] if must_leave else sorted(owned.keys() - core.partitions)
-        in_doubt = any(owned[number].progress.crashes for number in new)
+        if not must_leave:
+            new = [owned[number] for number in sorted(owned.keys() - core.partitions)]
+            await self._take_over(core, new)
+        for number in core.partitions:
+            has_successor = number in owned and owned[number].next is not None
+            if must_leave or has_successor:
+                core.revoke(number)
+
+    async def _take_over(self, core: ConsumerCore, partitions: list[GroupPartition]) -> None:
+        """Give the core new partitions, or try again later if the event store doesn't respond."""
+        # After a crash, the core needs the end of the log to know which events are in doubt.
+        in_doubt = any(partition.progress.crashes for partition in partitions)
         end = None
         # This task also releases partitions, so an unresponsive event store must not block it.
         with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + TIMEOUT):
             end = await self._store.end() if in_doubt else 0
         if end is None:
-            new, end = [], 0
             self._clock.call_at(self._clock.now() + RETRY_DELAY, self.notify)
-        for number in [] if core.is_leaving else new:
-            core.assign(owned[number].progress, end)
-        for number in core.partitions:
-            if must_leave or (number in owned and owned[number].next is not None):
-                core.revoke(number)
+        elif not core.is_leaving:
+            for partition in partitions:
+                core.assign(partition.progress, end)
 
     async def _read(self, core: ConsumerCore, dispatcher: Dispatcher) -> None:
+        """Feed the core with the events of its partitions, whenever it has room for them."""
         give_up_at = inf
-        failure = ""
+        last_failure = ""
         while True:
             self._has_room = trio.Event()
             next_read = core.next_read()
@@ -568,32 +587,38 @@ class GroupConsumer:
                 continue
             after, partitions = next_read
             event_filter = msgspec.structs.replace(self._filter, partitions=partitions)
-            page, self._reads_from = None, self._kernel.log.followed
+            self._reads_from = self._kernel.log.followed
+            page = None
+            # `_wake_tasks` and `resume` cancel a read that is out of date.
             with trio.CancelScope() as self._reading:
                 try:
                     page = await next_page(self._store, self._clock, after, event_filter)
                 except MicroosError as error:
                     if isinstance(error, UnauthorizedError):
                         self._leave_denied()
-                    elif str(error) != failure:
-                        failure = str(error)  # Log each failure once, not on every retry.
-                        self._report_failure("", failure)
+                    elif str(error) != last_failure:
+                        last_failure = str(error)  # Log each failure once, not on every retry.
+                        self._report_failure("", last_failure)
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if page is None:
                 continue
-            now = self._clock.now()
-            give_up_at = min(give_up_at, now + UNAVAILABLE_EVENTS_TIMEOUT) if page.missing else inf
-            if now < give_up_at < inf:
-                await self._clock.sleep_until(now + RETRY_DELAY)
+
+            if page.missing:
+                # Accepting the page would skip the missing chunks for good, so first give the
+                # nodes that hold them time to come back.
+                now = self._clock.now()
+                give_up_at = min(give_up_at, now + UNAVAILABLE_EVENTS_TIMEOUT)
+                if now < give_up_at:
+                    await self._clock.sleep_until(now + RETRY_DELAY)
+                    continue
+                self._report_failure("", "skipping older events that are unavailable on all nodes")
             else:
-                if page.missing:
-                    reason = "skipping older events that are unavailable on all nodes"
-                    self._report_failure("", reason)
-                for stored in page.events:
-                    core.offer(stored)
-                core.read_until(page.position)
-                dispatcher.dispatch()
-                await trio.lowlevel.checkpoint()  # Let the handlers start before the next read.
+                give_up_at = inf
+            for stored in page.events:
+                core.offer(stored)
+            core.read_until(page.position)
+            dispatcher.dispatch()
+            await trio.lowlevel.checkpoint()  # Let the handlers start before the next read.
 
     async def _commit_offsets(
         self, core: ConsumerCore, session: NodeSession, dispatcher: Dispatcher
@@ -607,15 +632,9 @@ class GroupConsumer:
                 while not core.is_urgent:
                     await self._is_urgent.park()
             number += 1
-            progress = dispatcher.prepare_commit()
-            still_owned = tuple(sorted(core.partitions)) if core.is_leaving else None
-            failures = tuple(each for part in self._failures.values() for each in part.values())
-            letters, self._failures, self._dead_letters = tuple(self._dead_letters), {}, []
-            report = CommitOffsets(
-                self.declared.group, self._number, number, progress, still_owned, failures, letters
-            )
+            commit = self._prepare_commit(number, core, dispatcher)
             try:
-                await self._submit(session, report)
+                await self._submit(session, commit)
             except UnauthorizedError:
                 self._leave_denied()  # The next owner redelivers whatever wasn't committed.
             except MicroosError:
@@ -627,9 +646,27 @@ class GroupConsumer:
                 # in isolation.
                 each._progressed.unpark_all()
 
+    def _prepare_commit(
+        self, number: int, core: ConsumerCore, dispatcher: Dispatcher
+    ) -> CommitOffsets:
+        """Collect the progress, errors and dead letters since the previous commit."""
+        progress = dispatcher.prepare_commit()
+        commit = CommitOffsets(
+            group=self.declared.group,
+            consumer=self._number,
+            number=number,
+            progress=progress,
+            still_owned=tuple(sorted(core.partitions)) if core.is_leaving else None,
+            failures=tuple(each for part in self._failures.values() for each in part.values()),
+            dead_letters=tuple(self._dead_letters),
+        )
+        self._failures = {}
+        self._dead_letters = []
+        return commit
+
     # Failures.
 
-    async def _store_dead_letter(self, letter: DeadLetter, session: NodeSession) -> bool:
+    async def _store_dead_letter(self, letter: DeadLetter) -> bool:
         """Publish a dead letter, or return False if the partition's next owner must do so."""
         record = decode_record(letter.stored.record)
         subject = f"event {effective_id(record, letter.stored.position)}"
@@ -640,13 +677,16 @@ class GroupConsumer:
         )
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
             return True  # It is already a dead letter.
+        # The event may only be acknowledged once its dead letter is stored, so keep trying, even
+        # after a rejection. An operator can end this by skipping the event.
         is_rejected = False
         while not self._is_skipped(letter.stored):
             try:
-                if position := await self._groups.publish_dead_letter(self.declared.group, letter):
+                position = await self._groups.publish_dead_letter(self.declared.group, letter)
+                if position:  # Otherwise, the event has expired.
                     new = NewDeadLetter(position, record.topic, letter.stored.position)
                     self._dead_letters.append(new)
-                break
+                return True
             except MicroosError as error:
                 if isinstance(error, RejectedError) and not is_rejected:
                     is_rejected = True
@@ -664,8 +704,10 @@ class GroupConsumer:
 
     def _record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
         """Include an event's error in the next commit."""
-        partition, topic = stored.key % PARTITIONS, decode_record(stored.record).topic
-        text, now = shorten_error(error), self._clock.wall()
+        partition = stored.key % PARTITIONS
+        topic = decode_record(stored.record).topic
+        text = shorten_error(error)
+        now = self._clock.wall()
         failures = self._failures.setdefault(partition, {})
         if stored.position in failures or len(failures) < limits.EVENT_ERRORS_PER_PARTITION:
             failures[stored.position] = FailedAttempt(
@@ -722,6 +764,7 @@ class Dispatcher:
         return self._core.prepare_commit(self.attempts.queued.copy())
 
     def _start(self, items: list[EventDelivery | DeadLetter]) -> None:
+        """Start the handler on the deliveries that are meant for it, and dispose of the rest."""
         if not items:
             return
         requests = self._consumer._interventions
@@ -732,15 +775,19 @@ class Dispatcher:
             if isinstance(item, DeadLetter):
                 self._pool.start(self._set_aside, item)
             elif request is not None and request.action != "retry":
+                # An operator has given up on the event, so this attempt doesn't take place.
                 reason = request.error or "an operator skipped the event"
                 self._pool.start(self._set_aside, DeadLetter(item.stored, item.attempt - 1, reason))
             elif lacks_token:
+                # The event would seem unreadable, and so be acknowledged without being handled.
                 self._core.not_started(item.stored, self._clock.now())
                 self._consumer._changed.set()  # The redelivery deadline has changed.
-            elif self._is_for_handler(record := decode_record(item.stored.record)):
-                batch.append((item, record))
             else:
-                self._pool.start(self._pass_over, item.stored)
+                record = decode_record(item.stored.record)
+                if self._is_for_handler(record):
+                    batch.append((item, record))
+                else:
+                    self._pool.start(self._pass_over, item.stored)
         if batch:
             self.attempts.start(batch)
 
@@ -756,7 +803,7 @@ class Dispatcher:
         self.handled([stored])
 
     async def _set_aside(self, _: trio.CancelScope, letter: DeadLetter) -> None:
-        if await self._consumer._store_dead_letter(letter, self._session):
+        if await self._consumer._store_dead_letter(letter):
             self._core.handled(letter.stored)
         else:
             self._core.failed(letter.stored, letter.reason, self._clock.now(), permanent=True)

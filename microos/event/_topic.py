@@ -64,7 +64,7 @@ def check_topic(topic: str) -> None:
         TypeError: If `topic` is not a string.
         ValueError: If `topic` is too long, or contains an empty segment or a wildcard.
     """
-    _check(topic, "topic")
+    _check_name(topic)
     if "*" in topic:
         raise ValueError(f"invalid topic {topic!r}: wildcards are only allowed in subscriptions")
 
@@ -97,7 +97,7 @@ def check_patterns(patterns: Sequence[str]) -> None:
             f"{len(patterns)}"
         )
     for pattern in patterns:
-        _check(pattern, "topic")
+        _check_name(pattern)
         if pattern.rpartition(".")[2] in ("#", ">"):
             raise ValueError(f"invalid pattern {pattern!r}: use `**` to match all subtopics")
         if any("*" in word and word not in ("*", "**") for word in pattern.split(".")):
@@ -130,12 +130,13 @@ def may_read(access: Authorizer, topic: str) -> bool:
 
 def may_see(access: Authorizer, topic: str) -> bool:
     """Like `may_read`, but for filtering a list, so no denial is recorded."""
-    return all(
-        actor.get() is None or access.has_scope("event.search", _platform_scope(name))
-        if name.startswith(PLATFORM_PREFIX)
-        else access.may_see("event.read", name)
-        for name in _with_sources(topic)
-    )
+    return all(_may_see_one(access, name) for name in _with_sources(topic))
+
+
+def _may_see_one(access: Authorizer, topic: str) -> bool:
+    if not topic.startswith(PLATFORM_PREFIX):
+        return access.may_see("event.read", topic)
+    return actor.get() is None or access.has_scope("event.search", _platform_scope(topic))
 
 
 def awaits_token(access: Authorizer) -> bool:
@@ -193,11 +194,11 @@ def require_publishable(access: Authorizer, topic: str) -> None:
     require_write(access, topic)
 
 
-def _check(text: str, what: str) -> None:
-    require_str(what, text)
+def _check_name(text: str) -> None:
+    require_str("topic", text)
     if not all(text.split(".")) or len(text) > limits.TOPIC_LENGTH:
         raise ValueError(
-            f"{what} must be a dot-separated name of at most {limits.TOPIC_LENGTH} characters, "
+            f"topic must be a dot-separated name of at most {limits.TOPIC_LENGTH} characters, "
             f"got {text!r}"
         )
 
@@ -207,12 +208,13 @@ def topic_matches(pattern: str, topic: str) -> bool:
     before, wildcard, _ = pattern.partition("*")
     if not wildcard:
         return pattern == topic
-    return (
-        topic.startswith(before.rstrip("."))  # A cheap test that rules out most topics.
-        and (not topic.startswith(PLATFORM_PREFIX) or pattern.startswith(PLATFORM_PREFIX))
-        and (not topic.endswith(DEAD_LETTER_SUFFIX) or pattern.endswith(DEAD_LETTER_SUFFIX))
-        and _match(pattern.split("."), topic.split("."))
-    )
+    if not topic.startswith(before.rstrip(".")):  # A cheap test that rules out most topics.
+        return False
+    if topic.startswith(PLATFORM_PREFIX) and not pattern.startswith(PLATFORM_PREFIX):
+        return False
+    if topic.endswith(DEAD_LETTER_SUFFIX) and not pattern.endswith(DEAD_LETTER_SUFFIX):
+        return False
+    return _match(pattern.split("."), topic.split("."))
 
 
 def _match(pattern: Sequence[str], topic: Sequence[str]) -> bool:
@@ -223,5 +225,5 @@ def _match(pattern: Sequence[str], topic: Sequence[str]) -> bool:
             first = ends.index(True) if True in ends else len(ends)
             ends = [i >= first for i in range(len(ends))]
         else:
-            ends = [False] + [ends[i] and word in ("*", found) for i, found in enumerate(topic)]
+            ends = [False] + [ends[i] and word in ("*", part) for i, part in enumerate(topic)]
     return ends[-1]

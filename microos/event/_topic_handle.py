@@ -155,21 +155,22 @@ class Topic(Handle, Generic[T]):
             NoQuorumError, LimitError, UnauthorizedError, TypeError: As for `publish`.
         """
         self._writer.check_publishable(self.name)
-        pairs = [metadata or {}] * len(values) if isinstance(metadata, Mapping | None) else metadata
-        for name, given in (("keys", keys), ("ids", ids), ("metadata", pairs)):
-            if given and len(given) != len(values):
+        if isinstance(metadata, Mapping | None):
+            metadata = [metadata or {}] * len(values)
+        for name, items in (("keys", keys), ("ids", ids), ("metadata", metadata)):
+            if items and len(items) != len(values):
                 raise ValueError(
                     f"cannot publish to {self.name!r}: `{name}` must have the same length as "
-                    f"`values` (expected {len(values)}, got {len(given)})"
+                    f"`values` (expected {len(values)}, got {len(items)})"
                 )
         records = [
             self._writer.record(
                 self.name,
                 value,
-                keys[i] if keys else "",
-                ids[i] if ids else "",
-                pairs[i],
-                content_type,
+                key=keys[i] if keys else "",
+                id=ids[i] if ids else "",
+                metadata=metadata[i],
+                content_type=content_type,
                 codec=self._codec,
             )
             for i, value in enumerate(values)

@@ -5,10 +5,7 @@
 
 A message travels to each node once, in an envelope that names all its subscriptions there. The node
 accepts or rejects it for each of them separately, so that each group can fail over on its own.
-
-Batching works like Nagle's algorithm. A message is sent immediately if the destination node has
-acknowledged all earlier messages. Otherwise, the message is buffered and sent in the next batch.
-Batches arrive in the order in which they were sent (see `ORDERED` in `rpc/lanes.py`).
+`_message_sender.py` batches the envelopes and handles the failover.
 
 Authorization is enforced at both ends. The receiver identifies the sending service from the
 connection and drops any message that the service isn't allowed to publish.
@@ -25,11 +22,11 @@ subscription receive no messages.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
-from typing import Annotated, Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 import msgspec
 import trio
@@ -37,15 +34,13 @@ import trio
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.codec import ENCODE_ERRORS, Decoder, encode, type_name
-from microos._base.types import NodeId, is_untrusted
+from microos._base.types import NodeId
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
-from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
 from microos._execution.batches import BatchRunnerFactory, NodeBatchRunner
 from microos._execution.handle import in_caller, in_node, in_node_now
 from microos._execution.iterator import ClosableIterator, Release
-from microos._security.access import on_behalf_of
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.log_record import log_event
 from microos._telemetry.span_recorder import is_in_trace
@@ -56,17 +51,21 @@ from microos.errors import (
     LimitError,
     MicroosError,
     RemoteProtocolError,
-    UnauthorizedError,
     UnavailableError,
 )
-from microos.event._interest import SubscriptionDirectory, SubscriptionTarget
+from microos.event._interest import SubscriptionDirectory
+from microos.event._message_sender import (
+    ENDPOINT,
+    MessageEnvelope,
+    MessageSender,
+    decode_batch,
+)
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
     check_patterns,
     check_publishable,
     may_read,
-    require_publishable,
     require_read,
     require_write,
     topic_matches,
@@ -74,59 +73,8 @@ from microos.event._topic import (
 
 T = TypeVar("T")
 
-ENDPOINT = "microos.messages"
-FORWARD_ENDPOINT = "microos.messages.relay"
-"""The endpoint at which a trusted node accepts an untrusted client's messages for any node."""
-
 READER_PREFIX = "microos.subscriptions."
 """Precedes a number to form the name of a subscription from `MessageBus.subscribe`."""
-
-TIMEOUT = 5.0
-"""Seconds to wait for a message to be acknowledged."""
-
-IN_FLIGHT_MAX = 512
-"""The number of unacknowledged messages to one node at which backpressure applies to publishers."""
-
-BATCH_SIZE = 128
-BATCH_BYTES = 64 * limits.KIB
-"""A batch that reaches either limit is sent without waiting for the previous acknowledgment.
-
-`BATCH_SIZE` counts *deliveries*: a message counts once for each subscription that it is for.
-"""
-
-RECIPIENTS_MAX = 16_384
-"""The number of subscriptions that one envelope may name, which bounds the work for a batch."""
-
-YIELD_EVERY = 64
-"""The number of messages after which a publisher yields to the application's other tasks."""
-
-WAIT_MAX = 0.05
-"""The maximum number of seconds that backpressure blocks a publisher.
-
-If the wait times out, the destination node is marked as slow and no longer blocks publishers until
-it responds again.
-"""
-
-EXIT_WAIT_MAX = 0.5
-"""Seconds for which a stopping node waits until its last messages have been acknowledged."""
-
-
-class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
-    """A message addressed to subscriptions on one node."""
-
-    topic: str
-    subscription: str
-    """The name under which the receiving node announced the subscription."""
-    value: msgspec.Raw
-    span: bytes = b""
-    """The publisher's span context (see `rpc/messages.py`), or empty outside a trace."""
-    client_id: str = ""
-    """The sender, if a member has authorized the message: an untrusted client, or that member."""
-    more_subscriptions: Annotated[tuple[str, ...], msgspec.Meta(max_length=RECIPIENTS_MAX)] = ()
-    """The node's other subscriptions that get the same message."""
-
-    def subscriptions(self) -> tuple[str, ...]:
-        return (self.subscription, *self.more_subscriptions)
 
 
 class Message(msgspec.Struct, Generic[T], frozen=True):
@@ -170,37 +118,9 @@ class _MessageListener(NamedTuple):
     receive: Callable[[bytes], None]
 
 
-_Fallbacks = Sequence[SubscriptionTarget]
-"""The other subscribers in a group, to which a delivery can fail over."""
-
-NO_FALLBACKS: _Fallbacks = ()
-
-
-class _MessageOutbox(msgspec.Struct, eq=False):
-    """The unacknowledged messages for one node."""
-
-    node_id: NodeId
-    waiting: list[MessageEnvelope] = []
-    """The messages that haven't been sent yet."""
-    fallbacks: list[_Fallbacks] = []
-    """One item for each delivery of the unsent messages, in order."""
-    size: int = 0
-    """The size of the unsent messages in bytes."""
-    count: int = 0
-    """The number of unacknowledged messages, whether sent or not."""
-    calls: int = 0
-    """The number of calls in flight."""
-    is_slow: bool = False
-    """Whether backpressure has timed out, which suspends it until the node responds again."""
-
-
-_Batch = Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
-_decode: Decoder[list[MessageEnvelope]] = Decoder(_Batch)
-_decode_forwarded: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
-_decode_rejected: Decoder[list[int]] = Decoder(list[int])
-"""Decodes the indexes of a batch's rejected deliveries. `~index` marks an unreadable one."""
 _decode_subscription: Decoder[Subscription] = Decoder(Subscription)
-_array_1, _array_2 = b"\x91", b"\x92"
+_ARRAY_OF_ONE = b"\x91"
+_ARRAY_OF_TWO = b"\x92"
 """The MessagePack headers of arrays with one and two elements."""
 
 
@@ -217,7 +137,7 @@ class MessageBus:
         self._kernel = kernel
         self.access = kernel.access
         self._clock = kernel.runtime.clock
-        self._random = kernel.runtime.random("messages")
+        self._sender = MessageSender(kernel)
         self._catalog = catalog
         self._subscribers = subscribers
         self._readers: dict[str, _MessageInbox] = {}
@@ -231,9 +151,6 @@ class MessageBus:
         self._directory = SubscriptionDirectory(kernel)
         self._declared: dict[str, Subscription] = {}
         """The subscriptions of the services that this node announces."""
-        self._outboxes: dict[NodeId, _MessageOutbox] = {}
-        self._published = 0
-        self._confirmed = trio.lowlevel.ParkingLot()
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_publish_duration_seconds",
@@ -241,10 +158,7 @@ class MessageBus:
             "topic",
         )
         kernel.calls.serve_inline(ENDPOINT, self._receive)
-        if not kernel.local.is_untrusted:
-            kernel.gateway.serve(FORWARD_ENDPOINT, self._forward_for_client)
         kernel.members.on_change(self._update_declared)
-        kernel.shutdown.on_leave(self._finish_sending)
         self.access.on_change(self._check_readers)
 
     # Publishing.
@@ -252,6 +166,7 @@ class MessageBus:
     async def publish(self, topic: str, data: bytes) -> int:
         """Send a message, and return the number of subscribers and groups that it was sent to."""
         receivers = self._directory.cache.get(topic)
+        # A cached topic is well formed, but forwarded events put platform topics in the cache too.
         if receivers is None or topic.startswith(PLATFORM_PREFIX):
             check_publishable(topic)
         if self.access.guards_data:
@@ -270,31 +185,16 @@ class MessageBus:
         recorder = self._kernel.telemetry.recorder
         if is_in_trace():
             with recorder.span("publish", topic, durations=self._durations) as span:
-                await self._send_to_all(topic, packed, receivers, span.encode_event_context())
+                await self._sender.send_to_all(
+                    topic, packed, receivers, span.encode_event_context()
+                )
         else:
             # Don't start a new trace, because a tight publishing loop would evict request spans
             # from the span buffer.
             started_at = recorder.now()
-            await self._send_to_all(topic, packed, receivers, b"")
+            await self._sender.send_to_all(topic, packed, receivers, b"")
             self._durations.add(topic, None, recorder.now() - started_at)
         return len(receivers)
-
-    def _send_to_all(
-        self,
-        topic: str,
-        value: msgspec.Raw,
-        receivers: Sequence[Sequence[SubscriptionTarget]],
-        span: bytes,
-    ) -> Awaitable[None]:
-        """Send a message, and return an awaitable that applies backpressure."""
-        full: Sequence[_MessageOutbox] = ()
-        for outbox in self._send(topic, value, receivers, span):
-            if outbox.count >= IN_FLIGHT_MAX:
-                full = (*full, outbox)
-        self._published += 1
-        if full or self._published % YIELD_EVERY == 0:
-            return self._wait_for_room(full)
-        return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
 
     @property
     def is_prepared(self) -> bool:
@@ -315,12 +215,12 @@ class MessageBus:
         client_id = self._kernel.node_id if is_republished else ""
         receivers = []
         for targets in self._directory.receivers(topic):
-            available = [target for target in targets if self._has_room(target.node_id)]
+            available = [target for target in targets if self._sender.has_room(target.node_id)]
             if available:
                 receivers.append(available)
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
-        self._send(topic, msgspec.Raw(value), receivers, span, client_id)
+        self._sender.send(topic, msgspec.Raw(value), receivers, span, client_id)
 
     def may_have_subscribers(self, topic: str) -> bool:
         """Return False if `forward_event` is known to be pointless. Thread-safe."""
@@ -344,217 +244,12 @@ class MessageBus:
                 "check that the workers or daemons are running, for example with `microos doctor`"
             )
 
-    def _has_room(self, node_id: NodeId) -> bool:
-        """Return whether a node is below its limit of unacknowledged messages."""
-        outbox = self._outboxes.get(node_id)
-        return outbox is None or outbox.count < IN_FLIGHT_MAX
-
-    def _send(
-        self,
-        topic: str,
-        value: msgspec.Raw,
-        receivers: Sequence[Sequence[SubscriptionTarget]],
-        span: bytes,
-        client_id: str = "",
-    ) -> Sequence[_MessageOutbox]:
-        """Send a message to one target of each receiver, and return the outboxes that it used."""
-        if len(receivers) == 1:  # This is the common case, and it needs no grouping by node.
-            target, others = self._choose(receivers[0])
-            envelope = MessageEnvelope(topic, target.name, value, span, client_id)
-            return (self._enqueue(target.node_id, envelope, (others,)),)
-        by_node: defaultdict[NodeId, dict[str, _Fallbacks]] = defaultdict(dict)
-        for targets in receivers:
-            target, others = self._choose(targets)
-            by_node[target.node_id][target.name] = others
-        outboxes = []
-        for node_id, deliveries in by_node.items():
-            names = tuple(deliveries)
-            fallbacks = tuple(deliveries.values())
-            for start in range(0, len(names), RECIPIENTS_MAX):
-                end = start + RECIPIENTS_MAX
-                more = names[start + 1 : end]
-                envelope = MessageEnvelope(topic, names[start], value, span, client_id, more)
-                outboxes.append(self._enqueue(node_id, envelope, fallbacks[start:end]))
-        return outboxes
-
-    def _choose(
-        self, targets: Sequence[SubscriptionTarget]
-    ) -> tuple[SubscriptionTarget, _Fallbacks]:
-        """Return a random member of a group, and the remaining members."""
-        if len(targets) == 1:
-            return targets[0], NO_FALLBACKS
-        target = self._random.choice([t for t in targets if t.is_usable] or targets)
-        return target, [t for t in targets if t is not target]
-
-    def _enqueue(
-        self, node_id: NodeId, envelope: MessageEnvelope, fallbacks: Sequence[_Fallbacks]
-    ) -> _MessageOutbox:
-        outbox = self._outboxes.get(node_id)
-        if outbox is None:
-            outbox = self._outboxes[node_id] = _MessageOutbox(node_id)
-        outbox.waiting.append(envelope)
-        outbox.fallbacks += fallbacks
-        outbox.count += 1
-        outbox.size += len(envelope.value)
-        if not outbox.calls or len(outbox.fallbacks) >= BATCH_SIZE or outbox.size >= BATCH_BYTES:
-            self._flush(outbox)
-        return outbox
-
-    def _flush(self, outbox: _MessageOutbox) -> None:
-        """Send an outbox's unsent messages in a single call."""
-        envelopes = outbox.waiting
-        done = partial(self._on_response, outbox, envelopes, outbox.fallbacks)
-        outbox.waiting = []
-        outbox.fallbacks = []
-        outbox.size = 0
-        outbox.calls += 1
-        kernel = self._kernel
-        node_id = outbox.node_id
-        deadline = self._clock.now() + TIMEOUT
-        if outbox.calls > limits.RPC_CALLS_MAX:
-            # A slow node no longer holds publishers back, so nothing else bounds its backlog.
-            done(UnavailableError("the node has too many unacknowledged messages"))
-        elif node_id == kernel.node_id or not (kernel.local.is_untrusted or is_untrusted(node_id)):
-            kernel.calls.post(node_id, ENDPOINT, encode(envelopes), deadline, done, gather=True)
-        elif kernel.local.is_untrusted:
-            next_hop = kernel.log.followed if is_untrusted(node_id) else node_id
-            if next_hop is None:
-                kernel.calls.scheduler.call_soon(partial(done, UnavailableError("no member")))
-            else:
-                body = encode((node_id, envelopes))
-                kernel.calls.post(next_hop, FORWARD_ENDPOINT, body, deadline, done, gather=True)
-        else:
-
-            async def deliver() -> None:
-                try:
-                    rejected = await self._deliver(node_id, _by_index(envelopes), deadline)
-                except MicroosError as error:
-                    done(error)
-                else:
-                    done(rejected)
-
-            kernel.tasks.spawn(deliver)
-
-    async def _forward_for_client(self, call: IncomingCall) -> bytes:
-        """Deliver the messages that an untrusted client is allowed to publish."""
-        node_id, envelopes = _decode_forwarded(call.body)
-        _check_recipients(envelopes)
-        allowed = {}
-        for index, envelope in _by_index(envelopes).items():
-            try:
-                require_publishable(self.access, envelope.topic)
-            except UnauthorizedError:
-                self._kernel.runtime.counters["messages.forbidden"] += 1
-                continue
-            # A forwarded event has a header, so it can be slightly larger than a message.
-            if len(envelope.value) + len(envelope.span) > limits.MESSAGE_MAX + 2 * limits.KIB:
-                self._kernel.runtime.counters["messages.lost"] += 1
-            else:
-                allowed[index] = msgspec.structs.replace(envelope, client_id=call.caller)
-        with on_behalf_of(None):
-            deadline = min(call.deadline, self._clock.now() + TIMEOUT)
-            return encode(await self._deliver(node_id, allowed, deadline))
-
-    async def _deliver(
-        self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
-    ) -> list[int]:
-        """Send a node the messages that it may read. See `_decode_rejected` for the result.
-
-        Args:
-            envelopes: The messages, each under the index of its first delivery.
-        """
-        readable = envelopes
-        if is_untrusted(node_id):
-            with on_behalf_of(await self._kernel.gateway.identify(node_id, deadline)):
-                readable = {n: e for n, e in envelopes.items() if may_read(self.access, e.topic)}
-        unreadable = {n: e for n, e in envelopes.items() if n not in readable}
-        rejected = [~index for index in _delivery_indexes(unreadable)]
-        if readable:
-            body = encode(list(readable.values()))
-            reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
-            declined = {*_decode_rejected(reply.body)} if reply.body else ()
-            rejected += [
-                index for n, index in enumerate(_delivery_indexes(readable)) if n in declined
-            ]
-        return rejected
-
-    def _on_response(
-        self,
-        outbox: _MessageOutbox,
-        envelopes: Sequence[MessageEnvelope],
-        fallbacks: Sequence[_Fallbacks],
-        outcome: Outcome | list[int],
-    ) -> None:
-        """Process an acknowledgment, resending rejected messages to other group members."""
-        outbox.calls -= 1
-        outbox.count -= len(envelopes)
-        batch = range(len(fallbacks))
-        failed: Collection[int] = ()
-        if not isinstance(outcome, MicroosError):
-            outbox.is_slow = False
-            try:
-                if not isinstance(outcome, list):
-                    outcome = _decode_rejected(outcome.body) if outcome.body else []
-                if rejected := {*outcome}:
-                    # A message that its only subscriber may not read doesn't count as lost.
-                    failed = {
-                        n for n in batch if n in rejected or (fallbacks[n] and ~n in rejected)
-                    }
-            except RemoteProtocolError:
-                self._kernel.runtime.counters["messages.lost"] += len(batch)
-        elif isinstance(outcome, UnavailableError):
-            failed = batch
-        else:
-            self._kernel.runtime.counters["messages.lost"] += len(batch)
-        if failed:
-            self._fail_over(envelopes, fallbacks, failed)
-        if outbox.waiting:
-            self._flush(outbox)
-        elif not outbox.count:
-            self._outboxes.pop(outbox.node_id, None)
-        self._confirmed.unpark_all()
-
-    def _fail_over(
-        self,
-        envelopes: Sequence[MessageEnvelope],
-        fallbacks: Sequence[_Fallbacks],
-        failed: Collection[int],
-    ) -> None:
-        """Send the failed deliveries of a batch to other members of their groups, if any."""
-        for first, envelope in _by_index(envelopes).items():
-            receivers = []
-            for index in range(first, first + len(envelope.subscriptions())):
-                if index not in failed:
-                    continue
-                if fallbacks[index]:
-                    receivers.append(fallbacks[index])
-                else:
-                    self._kernel.runtime.counters["messages.lost"] += 1
-            self._send(envelope.topic, envelope.value, receivers, envelope.span, envelope.client_id)
-
-    async def _wait_for_room(self, full: Sequence[_MessageOutbox]) -> None:
-        """Yield to other tasks, and wait up to `WAIT_MAX` for each full outbox to drain."""
-        await trio.lowlevel.checkpoint()
-        for outbox in full:
-            if outbox.is_slow:
-                continue
-            with self._clock.timeout_at(self._clock.now() + WAIT_MAX) as scope:
-                while outbox.count >= IN_FLIGHT_MAX:
-                    await self._confirmed.park()
-            outbox.is_slow = scope.cancelled_caught
-
-    async def _finish_sending(self) -> None:
-        """Keep the links open for the messages that are still waiting behind an earlier batch."""
-        with self._clock.timeout_at(self._clock.now() + EXIT_WAIT_MAX):
-            while self._outboxes:
-                await self._confirmed.park()
-
     # Receiving.
 
     def _receive(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         """Acknowledge a batch on arrival, responding with the indexes of rejected deliveries."""
         deliveries = []
-        for envelope in _decode(body):
+        for envelope in decode_batch(body):
             if envelope.more_subscriptions:
                 deliveries += _one_per_subscription(envelope)
             else:
@@ -565,15 +260,11 @@ class MessageBus:
     def _accept(self, envelope: MessageEnvelope, sender: NodeId) -> bool:
         """Dispatch a message. Return False if the subscription has ended or is overloaded."""
         name = envelope.subscription
-        reader, subscriber = self._readers.get(name), self._subscribers.get(name)
-        if self.access.guards_data and not (
-            (envelope.client_id or self._may_send(envelope.topic, sender))
-            # Readers perform their own authorization check, using the account on whose behalf they
-            # are reading.
-            and (reader is not None or may_read(self.access, envelope.topic))
-        ):
+        reader = self._readers.get(name)
+        if self.access.guards_data and not self._is_authorized(envelope, sender, reader):
             self._kernel.runtime.counters["messages.forbidden"] += 1
-            return True
+            return True  # Drop it, rather than have the publisher fail over.
+
         # Check the topic, because the subscription name may have been reused since the node
         # restarted, and because a publisher is authorized only for the topic that it names.
         listener = self._listeners.get(name)
@@ -583,32 +274,53 @@ class MessageBus:
             except RemoteProtocolError as error:
                 self.failed(envelope, str(error))
             return True
-        if reader is not None and reader.matches(envelope.topic):
-            has_room = reader.put(envelope)
-        elif subscriber is None or not any(
-            topic_matches(pattern, envelope.topic) for pattern in subscriber.patterns
-        ):
+        if reader is None or not reader.matches(envelope.topic):
+            return self._start_handler(envelope, sender)
+        if not reader.put(envelope):
+            self._report_overload(envelope)
             return False
-        else:
-            has_room = self._running[name] < limits.MESSAGES_RUNNING
-            if has_room:
-                try:
-                    self._kernel.calls.handlers.start(
-                        name, partial(self._handle, subscriber, envelope, sender)
-                    )
-                except UnavailableError:  # This node is stopping.
-                    return False
-                self._running[name] += 1
-        if has_room:
-            self._overloaded.pop(name, None)
-        elif name not in self._overloaded:
+        self._overloaded.pop(name, None)
+        return True
+
+    def _start_handler(self, envelope: MessageEnvelope, sender: NodeId) -> bool:
+        """Like `_accept`, for an authorized message to a handler declared with `Service.on`."""
+        name = envelope.subscription
+        subscriber = self._subscribers.get(name)
+        if subscriber is None:
+            return False
+        if not any(topic_matches(pattern, envelope.topic) for pattern in subscriber.patterns):
+            return False
+        if self._running[name] >= limits.MESSAGES_RUNNING:
+            self._report_overload(envelope)
+            return False
+        handle = partial(self._handle, subscriber, envelope, sender)
+        try:
+            self._kernel.calls.handlers.start(name, handle)
+        except UnavailableError:  # This node is stopping.
+            return False
+        self._running[name] += 1
+        self._overloaded.pop(name, None)
+        return True
+
+    def _report_overload(self, envelope: MessageEnvelope) -> None:
+        name = envelope.subscription
+        if name not in self._overloaded:
             self._overloaded[name] = None
             reason = (
                 f"{name} is overloaded and is rejecting messages; optimize the handler or add "
                 "more subscribers to the group"
             )
             self.failed(envelope, reason)
-        return has_room
+
+    def _is_authorized(
+        self, envelope: MessageEnvelope, sender: NodeId, reader: _MessageInbox | None
+    ) -> bool:
+        """Return whether the sender may publish a message, and this node may read it."""
+        # A `client_id` means that a member has already authorized the publisher.
+        if not envelope.client_id and not self._may_send(envelope.topic, sender):
+            return False
+        # Readers perform their own check, using the account on whose behalf they are reading.
+        return reader is not None or may_read(self.access, envelope.topic)
 
     def _may_send(self, topic: str, sender: NodeId) -> bool:
         """Return whether a node may publish to a topic. Any consumer may publish dead letters."""
@@ -623,32 +335,34 @@ class MessageBus:
         sender: NodeId,
         _: IncomingCall,
     ) -> bytes:
-        name, value = envelope.subscription, bytes(envelope.value)
-        arguments = (
-            _array_2 + value + encode(envelope.topic)
-            if subscriber.takes_topic
-            else (_array_1 + value)
-        )
+        """Run a handler on a message. The publisher has moved on, so a failure is only logged."""
+        name = envelope.subscription
+        # The value is already encoded, so prefix an array header instead of encoding it again.
+        value = bytes(envelope.value)
+        if subscriber.takes_topic:
+            arguments = _ARRAY_OF_TWO + value + encode(envelope.topic)
+        else:
+            arguments = _ARRAY_OF_ONE + value
         deadline = self._clock.now() + subscriber.timeout
         sender = NodeId(envelope.client_id or sender)
         incoming = IncomingCall(
             name, arguments, sender, deadline, 1, NO_METADATA, 0, envelope.span, is_own=True
         )
-        failure: str | None = (
-            f"{name} timed out after {subscriber.timeout:g} s and was cancelled; increase the "
-            "timeout passed to `Service.on`"
-        )
         try:
             with self._clock.timeout_at(deadline):
                 await subscriber.handler(incoming)
-                failure = None
+                return b""
+            failure = (
+                f"{name} timed out after {subscriber.timeout:g} s and was cancelled; increase the "
+                "timeout passed to `Service.on`"
+            )
         except MicroosError as error:
-            # An exception from the handler itself has already been logged.
-            failure = None if error.reason == "handler" else str(error)
+            if error.reason == "handler":
+                return b""  # An exception from the handler itself has already been logged.
+            failure = str(error)
         finally:
             self._running[name] -= 1
-        if failure is not None:
-            self.failed(envelope, failure)
+        self.failed(envelope, failure)
         return b""
 
     def failed(self, envelope: MessageEnvelope, reason: str) -> None:
@@ -681,6 +395,7 @@ class MessageBus:
         """
         subscription = reader.subscription
         require_read(self.access, subscription.patterns)
+        # Peers would reject the whole update that carries a subscription that they can't decode.
         try:
             _decode_subscription(encode(subscription))
         except (*ENCODE_ERRORS, RemoteProtocolError) as error:
@@ -752,21 +467,6 @@ class MessageBus:
                 self._declared[name] = subscription
 
 
-def _by_index(envelopes: Iterable[MessageEnvelope]) -> dict[int, MessageEnvelope]:
-    """Return the messages of a batch, each under the index of its first delivery."""
-    indexed = {}
-    index = 0
-    for envelope in envelopes:
-        indexed[index] = envelope
-        index += len(envelope.subscriptions())
-    return indexed
-
-
-def _delivery_indexes(envelopes: Mapping[int, MessageEnvelope]) -> Iterator[int]:
-    for first, envelope in envelopes.items():
-        yield from range(first, first + len(envelope.subscriptions()))
-
-
 def _one_per_subscription(envelope: MessageEnvelope) -> list[MessageEnvelope]:
     """Return an envelope for each delivery. They share the value."""
     # A decoded value refers to the whole batch, so a queued one would keep all the names alive.
@@ -775,14 +475,6 @@ def _one_per_subscription(envelope: MessageEnvelope) -> list[MessageEnvelope]:
         MessageEnvelope(envelope.topic, name, value, envelope.span, envelope.client_id)
         for name in envelope.subscriptions()
     ]
-
-
-def _check_recipients(envelopes: Sequence[MessageEnvelope]) -> None:
-    """Refuse an untrusted client's batch if it would cause more work than an honest one can."""
-    recipients = [envelope.subscriptions() for envelope in envelopes]
-    is_too_large = sum(map(len, recipients)) > BATCH_SIZE + RECIPIENTS_MAX
-    if is_too_large or any(len(set(names)) < len(names) for names in recipients):
-        raise RemoteProtocolError("a batch of messages names too many subscriptions, or one twice")
 
 
 class _MessageInbox:

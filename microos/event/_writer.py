@@ -123,9 +123,10 @@ class EventWriter:
             records = self._stamp(records, span.encode_event_context(), is_republished)
             positions: list[int] = []
             for batch in self._batches(records):
-                first = len(positions)
+                stored_count = len(positions)
                 repeated: Collection[int] = ()
                 try:
+                    # `_batches` leaves records for the broker unencoded.
                     if self._broker is not None and type(batch[0]) is EventRecord:
                         positions += await self._broker.publish(batch, timeout)
                     else:
@@ -133,14 +134,16 @@ class EventWriter:
                         positions += published.positions
                         repeated = frozenset(published.repeated)
                 except MicroosError as error:
-                    if not first:
+                    if not stored_count:
                         raise
+                    # Whatever the error says about this batch, the call as a whole had an effect.
                     raise UncertainError(
-                        f"only the first {first} of {len(records)} events published to "
+                        f"only the first {stored_count} of {len(records)} events published to "
                         f"{topic!r} were acknowledged: {error}; republish the remaining events",
-                        stored=first,
+                        stored=stored_count,
                     ) from error
-                fresh = records[first : len(positions)]
+                # Transient subscribers get each event at most once, so leave out the duplicates.
+                fresh = records[stored_count : len(positions)]
                 if repeated:
                     fresh = [each for index, each in enumerate(fresh) if index not in repeated]
                 if fresh and not self._messages.is_prepared:
@@ -197,7 +200,9 @@ class EventWriter:
     def _batches(self, records: list[EventRecord]) -> list[list[Any]]:
         """Split records into batches: of records for the broker, or of bytes for the store."""
         if len(records) == 1:  # This is by far the most common case, and needs no measuring.
-            return [records if self._is_in_broker(records[0].topic) else [encode(records[0])]]
+            if self._is_in_broker(records[0].topic):
+                return [records]
+            return [[encode(records[0])]]
         batches: list[list[Any]] = []
         for is_in_broker, run in groupby(records, lambda record: self._is_in_broker(record.topic)):
             if is_in_broker:
@@ -240,7 +245,7 @@ class EventWriter:
             TypeError, ValueError, LimitError: If an argument is invalid.
         """
         _check_attributes(topic, key, id, content_type)
-        if type(metadata) is not dict or metadata:
+        if type(metadata) is not dict or metadata:  # Skip the call for the usual empty dict.
             _check_metadata(topic, metadata)
         if content_type:
             data = value.encode() if isinstance(value, str) else value
@@ -279,10 +284,11 @@ def _check_attributes(topic: str, key: str, id: str, content_type: str) -> None:
 def _check_metadata(topic: str, metadata: Mapping[str, str]) -> None:
     if not isinstance(metadata, Mapping):
         raise TypeError(f"metadata must be a mapping of strings, got {metadata!r}")
-    if len(metadata) > limits.EVENT_METADATA_PAIRS - 4:
+    pairs_max = limits.EVENT_METADATA_PAIRS - 4  # A dead letter adds four entries.
+    if len(metadata) > pairs_max:
         raise LimitError(
             f"cannot publish to {topic!r}: too many metadata entries ({len(metadata)}, "
-            f"maximum {limits.EVENT_METADATA_PAIRS - 4})"
+            f"maximum {pairs_max})"
         )
     for name, text in metadata.items():
         require_str("metadata key", name)

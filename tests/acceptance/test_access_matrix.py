@@ -61,13 +61,8 @@ from microos.auth._messages import (
 )
 from microos.auth._state_machine import AuthStateMachine
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
-from microos.event._group_state_machine import (
-    CommitOffsets,
-    DeleteGroup,
-    GroupStateMachine,
-    JoinGroup,
-    ReportFailures,
-)
+from microos.event._group_commands import CommitOffsets, DeleteGroup, JoinGroup, ReportFailures
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._record import EventRecord
 from microos.event._state_machine import EventStateMachine, PublishEvents
 from microos.http._endpoint import HttpCaller

@@ -30,7 +30,7 @@ from microos.event._interest import (
     SubscriptionDirectory,
     _SubscriptionBacklog,
 )
-from microos.event._transient import FORWARD_ENDPOINT, RECIPIENTS_MAX, MessageEnvelope
+from microos.event._message_sender import FORWARD_ENDPOINT, RECIPIENTS_MAX, MessageEnvelope
 from microos.gossip.members import MemberState
 from microos.log._recent import recent
 from microos.service import Service

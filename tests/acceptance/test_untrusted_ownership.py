@@ -21,7 +21,8 @@ from microos.auth import _passwords as passwords
 from microos.auth._messages import CreateAccount, StoredAccount
 from microos.auth._state_machine import AuthStateMachine
 from microos.errors import ConflictError, LimitError, RejectedError
-from microos.event._group_state_machine import GroupStateMachine, JoinGroup
+from microos.event._group_commands import JoinGroup
+from microos.event._group_state_machine import GroupStateMachine
 from microos.http._endpoint import HttpCaller
 from microos.service import Service
 from microos.settings import AuthSettings

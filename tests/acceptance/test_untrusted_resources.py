@@ -23,10 +23,11 @@ from microos.config._state_machine import ConfigStateMachine
 from microos.errors import LeaseLostError, RejectedError, UnauthorizedError
 from microos.event._chunk import EventFilter
 from microos.event._delivery import DeadLetter
-from microos.event._group_state_machine import DeleteGroup, GroupStateMachine, JoinGroup
+from microos.event._group_commands import DeleteGroup, JoinGroup
+from microos.event._group_state_machine import GroupStateMachine
+from microos.event._message_sender import FORWARD_ENDPOINT, MessageEnvelope
 from microos.event._record import EventRecord
 from microos.event._state_machine import EventStateMachine, PausePublishing, PublishEvents
-from microos.event._transient import FORWARD_ENDPOINT, MessageEnvelope
 from microos.service import Service
 from microos.sync._messages import AcquireLock
 from microos.sync._state_machine import LockStateMachine

@@ -40,9 +40,9 @@ from microos._storage.snapshot import encode_snapshot
 from microos._telemetry.span import Span, TraceQuery
 from microos.config._state_machine import ConfigStateMachine
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
+from microos.event._message_sender import ENDPOINT as MESSAGES
+from microos.event._message_sender import MessageEnvelope
 from microos.event._store import ReadEventsRequest as EventRequest
-from microos.event._transient import ENDPOINT as MESSAGES
-from microos.event._transient import MessageEnvelope
 from microos.gossip.messages import AliveUpdate, GossipSender, LinkMessage
 from microos.metrics._history import HistoryQuery as LogQuery
 from microos.raft.entry import Configuration, InitialCluster, LogCommand, SnapshotMark
@@ -264,7 +264,7 @@ def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
             for number in range(3):
                 assert await publisher.publish("news", number) == 1
             await cluster.sleep(1.0)
-            assert not publisher._features.messages._outboxes
+            assert not publisher._features.messages._sender._outboxes
         assert not [
             diagnostic
             for diagnostic in cluster.notes

@@ -6,7 +6,7 @@ import pytest
 
 from microos._base import limits
 from microos.event._delivery import IDLE_COMMIT_PERIOD, READ_AHEAD, ConsumerCore, EventDelivery
-from microos.event._group_state_machine import PartitionProgress, UnackedEvent
+from microos.event._group_commands import PartitionProgress, UnackedEvent
 from microos.event._record import PARTITIONS, StoredEvent
 
 

@@ -16,15 +16,15 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
-from microos.event._group_state_machine import (
+from microos.event._group_commands import (
     Command,
     CommitOffsets,
     GroupCommandApplied,
-    GroupStateMachine,
     JoinGroup,
     LeaveGroup,
     PartitionProgress,
 )
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._record import PARTITIONS, StoredEvent, key_hash
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import CommandRejected
@@ -346,3 +346,30 @@ def test_consumer_with_different_topics_can_only_join_an_empty_group() -> None:
     )
     state_machine.on_sessions_ended((SessionId(1), SessionId(2)), STAMP)
     assert join(3, "order.placed") == GroupCommandApplied()
+
+
+def group_with_a_stopping_consumer() -> GroupStateMachine:
+    """Session 1 is stopping and still owns partition 0, and session 2 owns all the others."""
+    state_machine = GroupStateMachine()
+    for session in (1, 2):
+        state_machine.apply(SessionId(session), encode(JoinGroup(GROUP, 1, 0)), STAMP)
+    stop = CommitOffsets(GROUP, consumer=1, number=1, progress=(), still_owned=(0,))
+    state_machine.apply(SessionId(1), encode(stop), STAMP)
+    return state_machine
+
+
+def test_stopping_consumer_receives_no_new_partitions() -> None:
+    state_machine = group_with_a_stopping_consumer()
+
+    state_machine.apply(SessionId(2), encode(LeaveGroup(GROUP, 1)), STAMP)
+
+    assert list(state_machine.owned(GROUP, (SessionId(1), 1))) == [0]
+
+
+def test_end_of_a_session_counts_as_a_crash_unless_its_consumer_was_stopping() -> None:
+    state_machine = group_with_a_stopping_consumer()
+
+    state_machine.on_sessions_ended((SessionId(1), SessionId(2)), STAMP)
+
+    crashes = [partition.progress.crashes for partition in state_machine.groups[GROUP].partitions]
+    assert crashes == [0] + [1] * (PARTITIONS - 1)

@@ -39,7 +39,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.event._group_state_machine import PartitionProgress, UnackedEvent
+from microos.event._group_commands import PartitionProgress, UnackedEvent
 from microos.event._kafka.backpressure import BACKLOG_MAX
 from microos.event._kafka.cluster import KafkaCluster, KafkaError, KafkaException
 from microos.event._kafka.consumer import _Poller

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from microos._base.limits import MIB
-from microos.event._group_state_machine import PartitionProgress
+from microos.event._group_commands import PartitionProgress
 from microos.event._kafka.backpressure import (
     BACKLOG_MAX,
     MEMORY_MAX,

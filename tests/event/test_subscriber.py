@@ -17,7 +17,7 @@ from microos._execution.portal.activity import Activity, current_activity
 from microos.errors import UnavailableError
 from microos.event import _delivery as consumer
 from microos.event._events import Events
-from microos.event._transient import IN_FLIGHT_MAX
+from microos.event._message_sender import IN_FLIGHT_MAX
 from tests.sim.scenario import Cluster, run_cluster
 
 

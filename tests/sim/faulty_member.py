@@ -30,7 +30,7 @@ from microos._cluster.consensus.sessions.expiry import KeepAliveRequest, KeepAli
 from microos._cluster.membership.driver import GossipDriver
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
-from microos.event._transient import MessageEnvelope
+from microos.event._message_sender import MessageEnvelope
 from microos.gossip.members import GossipMember
 from microos.gossip.messages import DatagramMessage, LinkMessage
 from microos.raft.core import Raft

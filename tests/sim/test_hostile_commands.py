@@ -17,7 +17,7 @@ from microos.auth import _messages as accounts
 from microos.auth._state_machine import AuthStateMachine
 from microos.config import _messages as config
 from microos.config._state_machine import ConfigStateMachine
-from microos.event import _group_state_machine as groups
+from microos.event import _group_commands as groups
 from microos.event import _state_machine as events
 from microos.event._group_state_machine import GroupStateMachine
 from microos.event._record import EventRecord

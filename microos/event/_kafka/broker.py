@@ -13,7 +13,7 @@ from microos._cluster.kernel import Kernel
 from microos.event._chunk import EventFilter
 from microos.event._group_state_machine import ConsumerGroup
 from microos.event._kafka import reader
-from microos.event._kafka.cluster import KafkaCluster
+from microos.event._kafka.cluster import KafkaCluster, Partition
 from microos.event._kafka.consumer import KafkaConsumer
 from microos.event._kafka.producer import KafkaProducer
 from microos.event._kafka.progress import from_commit
@@ -69,7 +69,8 @@ class KafkaBroker:
     async def subscribe(
         self, event_filter: EventFilter, hint: Any, *, at_end: bool
     ) -> reader.KafkaSubscription:
-        cluster, ends = self._cluster, {}
+        cluster = self._cluster
+        ends = {}
         if at_end:
             partitions = await cluster.run(cluster.partitions, event_filter.patterns)
             ends = await cluster.run(cluster.offsets, partitions, None)
@@ -86,26 +87,43 @@ class KafkaBroker:
     def _lag(
         self, name: str, patterns: Sequence[str], since: float, with_age: bool
     ) -> tuple[int, float]:
-        cluster, lag, heads = self._cluster, 0, {}
-        partitions, committed = cluster.partitions(patterns), cluster.committed(name)
-        starts = cluster.offsets(partitions, 0)
-        ends = cluster.offsets(partitions, None, stable=True)
+        """Compare a group's committed offsets with the ends of its partitions. This blocks."""
+        cluster = self._cluster
+        partitions = cluster.partitions(patterns)
+        committed = cluster.committed(name)
+        starts = cluster.offsets(partitions, since=0)
+        ends = cluster.offsets(partitions, since=None, stable=True)
+        # Where the group has never committed, it will start at `since`.
         starts |= cluster.offsets([each for each in partitions if each not in committed], since)
+        lag = 0
+        backlogs = {}
         for partition in partitions:
-            first, end, base = starts[partition], ends[partition], base_position(*partition)
-            unhandled = end - first
-            if (found := committed.get(partition)) is not None:
-                progress = from_commit(found.offset, found.metadata, base)
-                unhandled = end - max(first, progress.position - base + 1)
-                unhandled += sum(each.position - base >= first for each in progress.pending)
-                first = max(first, found.offset)
+            first = starts[partition]
+            end = ends[partition]
+            commit = committed.get(partition)
+            if commit is None:
+                unhandled = end - first
+            else:
+                base = base_position(*partition)
+                progress = from_commit(commit.offset, commit.metadata, base)
+                # Events before `first` have expired, so they don't count.
+                unread = end - max(first, progress.position - base + 1)
+                pending = sum(1 for each in progress.pending if each.position - base >= first)
+                unhandled = unread + pending
+                first = max(first, commit.offset)
             if unhandled > 0:
-                lag, heads[partition] = lag + unhandled, range(first, end)
+                lag += unhandled
+                backlogs[partition] = range(first, end)
+        oldest = self._oldest_time(backlogs) if with_age else 0.0
+        return lag, oldest
+
+    def _oldest_time(self, backlogs: dict[Partition, range]) -> float:
+        """Return the earliest Unix time among the first events of some offset ranges, or 0."""
         times = []
-        for partition, stored in reader.scan(cluster, heads if with_age else {}):
+        for partition, stored in reader.scan(self._cluster, backlogs):
             times.append(decode_record(stored.record).time / 1e6)
-            del heads[partition]
-        return lag, min(times, default=0.0)
+            del backlogs[partition]  # This makes the scan skip the rest of the partition.
+        return min(times, default=0.0)
 
     async def delete_group(self, name: str) -> None:
         await self._cluster.run(self._cluster.delete_group, name)

@@ -151,7 +151,8 @@ class KafkaCluster:
         that broker has restarted (librdkafka 2.16).
         """
         options: dict[str, Any] = self.url.options
-        if (admin := self._group_admin) is None:
+        admin = self._group_admin  # Read it only once, because another thread may reset it.
+        if admin is None:
             admin = self._group_admin = AdminClient(options)
         try:
             yield admin
@@ -204,7 +205,7 @@ class KafkaCluster:
                 # `describe_cluster` crashes the process if a fenced broker responds without any
                 # brokers (librdkafka 2.16), and listing all topics is expensive.
                 brokers = self._admin.list_topics(topic, PING_STEP).brokers
-            self._admin.poll(0)
+            self._admin.poll(0)  # This runs the callback that sets `_last_error`.
             if brokers:
                 self._last_error = None
                 return
@@ -248,7 +249,8 @@ class KafkaCluster:
         replicas = self.url.replicas or REPLICAS
         error = self._request_topic(name, replicas)
         is_too_many = error is not None and error.code() == KafkaError.INVALID_REPLICATION_FACTOR
-        if is_too_many and 0 < (brokers := _count_brokers(metadata)) < replicas:
+        brokers = _count_brokers(metadata) if is_too_many else 0
+        if 0 < brokers < replicas:
             if self.url.replicas is not None:
                 raise RejectedError(
                     f"event.backend: cannot create {name!r} with {replicas} replicas on {brokers} "
@@ -274,13 +276,14 @@ class KafkaCluster:
 
     def partitions(self, patterns: Sequence[str]) -> list[Partition]:
         """Return the partitions of the existing topics that match any pattern."""
-        prefix, found = self.url.prefix, list[Partition]()
+        prefix = self.url.prefix
+        partitions: list[Partition] = []
         for name, metadata in self._admin.list_topics(timeout=TIMEOUT).topics.items():
             topic = name.removeprefix(prefix)
             is_ours = name.startswith(prefix) and not name.startswith("_")  # Kafka's own topics.
             if is_ours and any(topic_matches(pattern, topic) for pattern in patterns):
-                found += ((topic, number) for number in metadata.partitions)
-        return sorted(found)
+                partitions += ((topic, number) for number in metadata.partitions)
+        return sorted(partitions)
 
     def topic_partition(
         self, partition: Partition, offset: int = OFFSET_INVALID, metadata: str = ""
@@ -290,8 +293,8 @@ class KafkaCluster:
         optional: list[Any] = [metadata] if metadata else []
         return TopicPartition(self.url.prefix + topic, number, offset, *optional)
 
-    def partition_of(self, found: TopicPartition) -> Partition:
-        return found.topic.removeprefix(self.url.prefix), found.partition
+    def partition_of(self, name: TopicPartition) -> Partition:
+        return name.topic.removeprefix(self.url.prefix), name.partition
 
     def topic_of(self, message: Any) -> str:
         """Return our name for a record's topic."""
@@ -310,8 +313,12 @@ class KafkaCluster:
 
         With `stable`, a partition ends at its first open transaction, as it does for a reader.
         """
-        spec: Any = OffsetSpec.latest() if since is None else OffsetSpec.earliest()  # type: ignore[no-untyped-call]
-        if since:
+        spec: Any
+        if since is None:
+            spec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
+        elif since == 0:
+            spec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
+        else:
             spec = OffsetSpec.for_timestamp(int(min(since * 1000, 1 << 62)))
         requests = {self.topic_partition(partition): spec for partition in partitions}
         if not requests:
@@ -319,8 +326,9 @@ class KafkaCluster:
         # Read the ends first, so that a record that arrives in between isn't skipped.
         ends = self.offsets(map(self.partition_of, requests), None) if since else {}
         level = IsolationLevel.READ_COMMITTED if stable else IsolationLevel.READ_UNCOMMITTED
-        found = self._list_offsets(requests, level)
-        return {each: offset if offset >= 0 else ends[each] for each, offset in found.items()}
+        offsets = self._list_offsets(requests, level)
+        # Kafka responds with a negative offset if a partition has no record from that time on.
+        return {each: offset if offset >= 0 else ends[each] for each, offset in offsets.items()}
 
     def _list_offsets(
         self, requests: dict[TopicPartition, Any], level: IsolationLevel

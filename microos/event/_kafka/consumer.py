@@ -37,13 +37,14 @@ from microos._base.types import SessionId
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos.errors import MicroosError, UnavailableError
 from microos.event._delivery import DeadLetter
-from microos.event._group_state_machine import (
+from microos.event._group_commands import (
     BrokerFailure,
     FailedAttempt,
-    GroupStateMachine,
     PartitionProgress,
     ReportFailures,
+    finished_attempts,
 )
+from microos.event._group_state_machine import GroupStateMachine
 from microos.event._kafka.backpressure import Backpressure
 from microos.event._kafka.cluster import (
     Consumer,
@@ -136,13 +137,16 @@ class KafkaConsumer(GroupConsumer):
             # The twin has fixed the group's start, so the node can get ready without Kafka.
             self.has_joined.set()
             raise
+        # This session is only a local lease on the partitions, which the cluster knows nothing of.
+        # It is one heartbeat interval shorter than Kafka's session, so that it ends first.
         options = self.cluster.consumer_options(self.declared.group)
         ttl = (int(options["session.timeout.ms"]) - int(options["heartbeat.interval.ms"])) / 1000
         return NodeSession(SessionId(0), ttl, self._clock.now() + ttl, self._clock.now)
 
     async def _consume(self, session: NodeSession) -> None:
-        require_read(self._kernel.access, self.declared.patterns)
+        """Run one membership in Kafka's group, until its lease or its polling thread ends."""
         declared = self.declared
+        require_read(self._kernel.access, declared.patterns)
         self._errors = {}
         group = self._groups.state_machine.groups.get(declared.group)
         if group is None or self._twin.session is None:
@@ -172,7 +176,8 @@ class KafkaConsumer(GroupConsumer):
             session.end("revoked")
             self.core = None
             unregister()
-            has_stopped.set()
+            has_stopped.set()  # Only now may the polling thread give up the partitions.
+        # If the lease ended first, the thread is still closing its consumer.
         await poller.has_exited.wait()
         if poller.error is not None:
             raise poller.error
@@ -183,7 +188,8 @@ class KafkaConsumer(GroupConsumer):
         """Start the redeliveries that are due, and notice when the session expires."""
         while not session.lost:
             self._changed = trio.Event()
-            if has_changed := not self._is_assigned:
+            has_changed = not self._is_assigned
+            if has_changed:
                 self._is_assigned = True
                 failures = self._groups.state_machine.failures.get(self.declared.group)
                 if failures is not None:
@@ -200,34 +206,43 @@ class KafkaConsumer(GroupConsumer):
         member.topics = []
         while True:
             with suppress(MicroosError):
-                found = await self.cluster.run(self.cluster.partitions, self._patterns)
-                member.topics = sorted({topic for topic, _ in found})
+                partitions = await self.cluster.run(self.cluster.partitions, self._patterns)
+                member.topics = sorted({topic for topic, _ in partitions})
             await self._clock.sleep_until(self._clock.now() + DISCOVERY_INTERVAL)
 
     # Failures.
 
     def _record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
-        topic, text = decode_record(stored.record).topic, shorten_error(error)
-        failure = FailedAttempt(stored.position, 0, topic, text, self._clock.wall(), is_final)
-        self._errors[stored.position] = failure
+        self._errors[stored.position] = FailedAttempt(
+            position=stored.position,
+            partition=0,  # The state machine doesn't track Kafka's partitions.
+            topic=decode_record(stored.record).topic,
+            error=shorten_error(error),
+            time=self._clock.wall(),
+            is_final=is_final,
+        )
         if isinstance(self.core, PushedConsumerCore):
             self.core.touch(stored)
 
     def queue_failure_updates(self, progress: PartitionProgress, base: int) -> None:
         """Queue the changes to the group's failing events that a partition's progress implies."""
         failures = self._groups.state_machine.failures.get(self.declared.group)
-        known = [*self._errors, *self._unreported, *(failures.in_broker if failures else ())]
-        if positions := [each for each in known if base <= each <= progress.position]:
-            pending = {each.position: each for each in progress.pending}
-            for position in positions:
-                error = self._errors.pop(position, None)
-                if position not in pending:
-                    self._unreported[position] = None
-                elif error is not None:
-                    attempts = pending[position].attempts - pending[position].is_running
-                    self._unreported[position] = BrokerFailure(error, max(1, attempts))
-            if self._unreported:
-                self._has_updates.set()
+        failing = [*self._errors, *self._unreported]
+        if failures is not None:
+            failing += failures.in_broker
+        positions = [position for position in failing if base <= position <= progress.position]
+        if not positions:
+            return
+        pending = {event.position: event for event in progress.pending}
+        for position in positions:
+            error = self._errors.pop(position, None)
+            if position not in pending:
+                self._unreported[position] = None
+            elif error is not None:
+                attempts = max(1, finished_attempts(pending[position]))
+                self._unreported[position] = BrokerFailure(error, attempts)
+        if self._unreported:
+            self._has_updates.set()
 
     async def _send_failure_updates(self) -> None:
         while True:
@@ -239,13 +254,13 @@ class KafkaConsumer(GroupConsumer):
                 handled = tuple(position for position, each in updates.items() if each is None)
                 if await self._execute(ReportFailures(self.declared.group, failing, handled)):
                     for position, each in updates.items():
-                        if self._unreported[position] is each:
+                        if self._unreported[position] is each:  # Keep a newer update.
                             del self._unreported[position]
             await self._clock.sleep_until(self._clock.now() + COMMIT_INTERVAL)
 
-    async def _store_dead_letter(self, letter: DeadLetter, session: NodeSession) -> bool:
+    async def _store_dead_letter(self, letter: DeadLetter) -> bool:
         """Store a dead letter, and report it to the cluster before its offset can be committed."""
-        if not await super()._store_dead_letter(letter, session):
+        if not await super()._store_dead_letter(letter):
             return False
         position = letter.stored.position
         letters = tuple(each for each in self._dead_letters if each.original == position)
@@ -304,46 +319,30 @@ class _Membership:
 
     async def exchange(self, batch: _Batch, is_revoked: bool) -> _PollerActions:
         """Accept new events and return the next actions, once the previous ones are done."""
-        core, consumer, now = self._core, self._consumer, self._clock.now()
-        # After a crash, each event needs a commit before it starts. A poll can't be interrupted, so
-        # wait for such events here, or every one of them would also cost two poll timeouts.
-        starts_announced = core.has_announced
+        core = self._core
+        now = self._clock.now()
+        starts_announced = core.has_announced  # Read this first, because `committed` resets it.
         core.committed()
-        session = self._session
-        session.renew((self._confirmed_at if core.partitions else now) + session.ttl)
-        if session.lost:
-            raise _MembershipLostError
+        self._renew_lease(now)
         for partition, (events, until) in batch.items():
             if partition in self._numbers:
                 core.push(self._numbers[partition], events, until)
-        must_leave = consumer._must_leave
-        if is_revoked or must_leave:
+        must_leave = self._consumer._must_leave
+        is_releasing = is_revoked or must_leave
+        if is_releasing:
             for number in core.partitions:
                 core.revoke(number)
         self._dispatcher.dispatch()
-        actions = _PollerActions([], self.topics, must_leave=must_leave)
-        awaits_handlers = is_revoked or must_leave or starts_announced
-        if awaits_handlers or self._is_full():
-            with self._clock.timeout_at(now + COMMIT_INTERVAL):
-                while core.partitions and not core.is_urgent:
-                    await consumer._progressed.park()
-                    if not (awaits_handlers or self._is_full()):
-                        break
+
+        actions = _PollerActions(topics=self.topics, must_leave=must_leave)
+        # After a crash, each event needs a commit before it starts. A poll can't be interrupted, so
+        # wait for such events here, or every one of them would also cost two poll timeouts.
+        awaits_commit = is_releasing or starts_announced
+        if awaits_commit or self._is_full():
+            await self._wait_for_handlers(now + COMMIT_INTERVAL, awaits_commit=awaits_commit)
             actions.may_poll = not self._is_full()
-        if now >= self._confirmed_at + session.ttl / RENEWALS:
-            core.touch()
-            self._commit_at = now
-        if core.is_urgent or (now >= self._commit_at and core.has_progress):
-            backlog = sum(core.backlogs().values())
-            self._commit_at = now + COMMIT_INTERVAL + backlog * COMMIT_DELAY_PER_EVENT
-            for progress in self._dispatcher.prepare_commit():
-                partition = self._partitions[progress.partition]
-                base = base_position(*partition)
-                actions.commits.append(
-                    consumer.cluster.topic_partition(partition, *to_commit(progress, base))
-                )
-                consumer.queue_failure_updates(progress, base)
-        if session.lost:  # Cancelled handlers leave the core in an undefined state.
+        actions.commits = self._due_commits(now)
+        if self._session.lost:  # Cancelled handlers leave the core in an undefined state.
             raise _MembershipLostError
         if actions.commits:
             self._confirmed_at = now
@@ -352,6 +351,43 @@ class _Membership:
         if not must_leave and not core.has_announced:
             actions.poll_timeout = COMMIT_INTERVAL
         return actions
+
+    def _renew_lease(self, now: float) -> None:
+        """Extend the lease from the last commit, or raise an error if it is too late for that."""
+        # A consumer without partitions can't commit, but it has nothing to lose either.
+        confirmed_at = self._confirmed_at if self._core.partitions else now
+        self._session.renew(confirmed_at + self._session.ttl)
+        if self._session.lost:
+            raise _MembershipLostError
+
+    async def _wait_for_handlers(self, deadline: float, *, awaits_commit: bool) -> None:
+        """Wait until a commit is urgent or, without `awaits_commit`, until there is room."""
+        with self._clock.timeout_at(deadline):
+            while self._core.partitions and not self._core.is_urgent:
+                await self._consumer._progressed.park()
+                if not awaits_commit and not self._is_full():
+                    break
+
+    def _due_commits(self, now: float) -> list[TopicPartition]:
+        """Return the offsets to commit, or an empty list if no commit is due."""
+        core = self._core
+        if now >= self._confirmed_at + self._session.ttl / RENEWALS:
+            # Only a commit renews the lease, so make one even if there is no progress.
+            core.touch()
+            self._commit_at = now
+        is_due = core.is_urgent or (now >= self._commit_at and core.has_progress)
+        if not is_due:
+            return []
+        backlog = sum(core.backlogs().values())
+        self._commit_at = now + COMMIT_INTERVAL + backlog * COMMIT_DELAY_PER_EVENT
+        commits = []
+        for progress in self._dispatcher.prepare_commit():
+            partition = self._partitions[progress.partition]
+            base = base_position(*partition)
+            offset, metadata = to_commit(progress, base)
+            commits.append(self._consumer.cluster.topic_partition(partition, offset, metadata))
+            self._consumer.queue_failure_updates(progress, base)
+        return commits
 
     async def end(self) -> float:
         """Cancel the handlers, and return the seconds to wait before leaving the group."""
@@ -390,9 +426,11 @@ class _Poller:
         self.error: MicroosError | None = UnavailableError("the consumer lost its partitions")
 
     def start(self, group: str, handler_timeout: float) -> None:
+        # librdkafka accepts at most one day.
         interval = int(min(handler_timeout + POLL_INTERVAL_MARGIN, 86_400) * 1000)
         options = {"max.poll.interval.ms": interval, **self._cluster.consumer_options(group)}
-        threading.Thread(None, self._run, f"microos-kafka-{group}", (options,), daemon=True).start()
+        name = f"microos-kafka-{group}"
+        threading.Thread(target=self._run, name=name, args=(options,), daemon=True).start()
 
     def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
         try:
@@ -411,7 +449,8 @@ class _Poller:
         except _MembershipLostError:
             pass
         finally:
-            self._is_lost = True
+            self._is_lost = True  # `close` runs the rebalancing callbacks, which must do nothing.
+            # Closing hands the partitions to another consumer, so stop the handlers first.
             with suppress(_MembershipLostError):
                 time.sleep(self._call(self._member.end))
             if consumer is not None:
@@ -439,18 +478,20 @@ class _Poller:
             batch = self._receive(consumer, actions.poll_timeout) if may_poll else {}
 
     def _receive(self, consumer: Consumer, timeout: float) -> _Batch:
-        batch = _Batch()
-        messages: list[Any] = [first] if (first := consumer.poll(timeout)) is not None else []
-        if messages:  # Unlike `cluster.poll`, this must notice a rebalance between the two calls.
-            rebalances = self._rebalances
-            messages += consumer.consume(limits.EVENTS_PENDING, 0)
-            if rebalances != self._rebalances:
-                if self._next:  # It is impossible to tell which assignment each record belongs to.
-                    raise _MembershipLostError
-                return batch  # The next owner rereads the records.
+        first = consumer.poll(timeout)
+        if first is None:
+            return {}
+        # Unlike `cluster.poll`, this must notice a rebalance between the two calls.
+        rebalances = self._rebalances
+        messages = [first, *consumer.consume(limits.EVENTS_PENDING, 0)]
+        if rebalances != self._rebalances:
+            if self._next:  # It is impossible to tell which assignment each record belongs to.
+                raise _MembershipLostError
+            return {}  # The next owner rereads the records.
         return self._convert(consumer, messages)
 
     def _convert(self, consumer: Consumer, messages: list[Any]) -> _Batch:
+        """Sort records into a batch, and check that each partition's offsets are consecutive."""
         cluster = self._cluster
         events: defaultdict[Partition, list[StoredEvent]] = defaultdict(list)
         for message in messages:
@@ -465,14 +506,14 @@ class _Poller:
                 self._handle_offset_jump(consumer, partition, offset)
             # The end of a partition may follow offsets without events, such as commit markers, so
             # it counts as progress too.
-            found = events[partition]
+            partition_events = events[partition]
             if error is None:
-                found.append(from_kafka(message, topic, cluster.name, self._hint))
+                partition_events.append(from_kafka(message, topic, cluster.name, self._hint))
                 offset += 1
             self._next[partition] = offset
         return {
-            partition: (found, base_position(*partition) + self._next[partition] - 1)
-            for partition, found in events.items()
+            partition: (partition_events, base_position(*partition) + self._next[partition] - 1)
+            for partition, partition_events in events.items()
         }
 
     def _handle_error(self, error: KafkaError) -> None:
@@ -485,7 +526,8 @@ class _Poller:
 
     def _handle_offset_jump(self, consumer: Consumer, partition: Partition, offset: int) -> None:
         """Handle an unexpected offset. Compaction and transactions leave harmless gaps."""
-        name, expected = self._cluster.topic_partition(partition), self._next[partition]
+        name = self._cluster.topic_partition(partition)
+        expected = self._next[partition]
         if offset < expected:
             # Kafka has lost events and reuses their offsets, which we would skip. Earlier events
             # may still be pending, so the committed offset must not advance.
@@ -505,7 +547,9 @@ class _Poller:
 
     def _commit(self, consumer: Consumer, offsets: list[TopicPartition]) -> None:
         """Commit offsets. A failure ends the membership, because Kafka may have moved on."""
-        for each in consumer.commit(offsets=offsets, asynchronous=False) if offsets else ():
+        if not offsets:
+            return
+        for each in consumer.commit(offsets=offsets, asynchronous=False):
             if each.error is not None:
                 raise KafkaException(each.error)
 
@@ -518,34 +562,27 @@ class _Poller:
     # Rebalancing. librdkafka calls these methods while it is being polled.
 
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        """Resume each new partition from its committed progress, and hand it to the core."""
         self._rebalances += 1
         if self._is_lost or not partitions:
             return
-        cluster, assigned, claims = self._cluster, {}, []
-        committed = {cluster.partition_of(p): p for p in consumer.committed(partitions, TIMEOUT)}
-        if error := next((each.error for each in committed.values() if each.error), None):
-            raise KafkaException(error)
-        firsts, ends = cluster.offsets(committed, 0), cluster.offsets(committed, None)
-        new = [each for each, found in committed.items() if found.offset < 0]
-        starts = cluster.offsets(new, self._member.since)
-        for partition, found in committed.items():
+        cluster = self._cluster
+        committed = self._read_commits(consumer, partitions)
+        firsts = cluster.offsets(committed, since=0)
+        ends = cluster.offsets(committed, since=None)
+        uncommitted = [partition for partition, commit in committed.items() if commit.offset < 0]
+        starts = cluster.offsets(uncommitted, self._member.since)
+        assigned = {}
+        claims = []
+        for partition, commit in committed.items():
             base = base_position(*partition)
-            progress = from_commit(starts.get(partition, found.offset), found.metadata, base)
-            first, end = firsts[partition], ends[partition]
-            if partition not in starts and progress.position >= base + end:
-                self._call(
-                    self._member.report,
-                    f"event.backend: Kafka has lost events of {partition[0]!r} that may "
-                    f"not have been handled; partition {partition[1]} restarts at offset {first}",
-                )
-                progress = from_commit(first, None, base)
-            elif partition not in starts:
-                progress, expired = without_expired(progress, base + first)
-                if expired:
-                    self._call(self._member.report_expired, partition, expired)
-            crashes = min(2, progress.crashes + (not progress.releases))
-            progress = msgspec.structs.replace(progress, crashes=crashes, releases=False)
-            assigned[partition] = progress, base + end - 1
+            progress = from_commit(starts.get(partition, commit.offset), commit.metadata, base)
+            if partition not in starts:
+                progress = self._fit_to_log(partition, progress, firsts[partition], ends[partition])
+            # If the previous owner's last commit didn't release the partition, it has crashed.
+            crashes = progress.crashes if progress.releases else progress.crashes + 1
+            progress = msgspec.structs.replace(progress, crashes=min(2, crashes), releases=False)
+            assigned[partition] = (progress, base + ends[partition] - 1)
             claims.append(cluster.topic_partition(partition, *to_commit(progress, base)))
         # Mark the partitions as owned first, so that even an immediate crash is noticed.
         self._commit(consumer, claims)
@@ -555,13 +592,42 @@ class _Poller:
         self._next = {cluster.partition_of(each): each.offset for each in claims}
         self._call(self._member.assign, assigned)
 
+    def _read_commits(
+        self, consumer: Consumer, partitions: list[TopicPartition]
+    ) -> dict[Partition, TopicPartition]:
+        commits = consumer.committed(partitions, TIMEOUT)
+        for commit in commits:
+            if commit.error:
+                raise KafkaException(commit.error)
+        return {self._cluster.partition_of(commit): commit for commit in commits}
+
+    def _fit_to_log(
+        self, partition: Partition, progress: PartitionProgress, first: int, end: int
+    ) -> PartitionProgress:
+        """Adjust committed progress to the offsets that Kafka still has, and report any loss."""
+        base = base_position(*partition)
+        if progress.position >= base + end:
+            topic, number = partition
+            self._call(
+                self._member.report,
+                f"event.backend: Kafka has lost events of {topic!r} that may "
+                f"not have been handled; partition {number} restarts at offset {first}",
+            )
+            return from_commit(first, None, base)
+        progress, expired = without_expired(progress, base + first)
+        if expired:
+            self._call(self._member.report_expired, partition, expired)
+        return progress
+
     def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        self._rebalances, self._next = self._rebalances + 1, {}
+        """Block the rebalance until the handlers have exited and their progress is committed."""
+        self._rebalances += 1
+        self._next = {}
         try:
-            while (
-                not self._is_lost and self._exchange(consumer, {}, is_revoked=True).has_partitions
-            ):
-                pass
+            while not self._is_lost:
+                actions = self._exchange(consumer, {}, is_revoked=True)
+                if not actions.has_partitions:
+                    break
         except (KafkaException, _MembershipLostError):
             self._call(self._member.end)  # The partitions are released as soon as we return.
             raise

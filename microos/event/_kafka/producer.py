@@ -174,6 +174,7 @@ class KafkaProducer:
     async def _publish(
         self, path: DataPath | None, records: Sequence[EventRecord], timeout: float
     ) -> list[int]:
+        """Queue the records from the caller's loop, and wait for all of their delivery reports."""
         scheduler = self._kernel.calls.scheduler if path is None else path.scheduler
         deadline = self._clock.now() + timeout
         topics = {record.topic for record in records}
@@ -188,7 +189,9 @@ class KafkaProducer:
                 )
         count = len(records)
         done = scheduler.waiter()
-        call = _PublishCall(producer, records, deadline, scheduler, done, [0] * count, count)
+        call = _PublishCall(
+            producer, records, deadline, scheduler, done, positions=[0] * count, missing=count
+        )
         calls = self._loops.get(scheduler)
         if calls is None:
             calls = _LoopCalls(scheduler, self._queue, partial(self._loops.pop, scheduler))
@@ -242,18 +245,7 @@ class KafkaProducer:
         """Wait until Kafka is reachable and has the topics. Callers proceed in order."""
         async with self._preparing:
             if self._is_down:
-                if self._clock.now() >= self._ping_at:
-                    try:
-                        await self._cluster.run(self._cluster.ping, 2 * PING_STEP)
-                        self._is_down = False
-                    except MicroosError as error:
-                        self._ping_at = self._clock.now() + PING_STEP
-                        self._ping_error = str(error)
-                if self._is_down:
-                    raise UnavailableError(
-                        f"event.backend: {self._ping_error}; check that Kafka is running",
-                        reason="connection_lost",
-                    )
+                await self._require_recovery()
             if len(self._topics) > limits.TOPIC_CACHE_SIZE:
                 self._topics.clear()
             for topic in topics - self._topics:
@@ -267,6 +259,22 @@ class KafkaProducer:
                 self._topics.add(topic)
             return self._producer or self._connect()
 
+    async def _require_recovery(self) -> None:
+        """Raise `UnavailableError` unless a ping shows that the outage is over."""
+        # The callers that have queued up behind a failed ping share its result.
+        if self._clock.now() >= self._ping_at:
+            try:
+                await self._cluster.run(self._cluster.ping, 2 * PING_STEP)
+                self._is_down = False
+            except MicroosError as error:
+                self._ping_at = self._clock.now() + PING_STEP
+                self._ping_error = str(error)
+        if self._is_down:
+            raise UnavailableError(
+                f"event.backend: {self._ping_error}; check that Kafka is running",
+                reason="connection_lost",
+            )
+
     def _not_queued(self, error: BufferError | KafkaException, queued: int) -> MicroosError:
         failure: MicroosError
         if isinstance(error, BufferError):
@@ -276,7 +284,10 @@ class KafkaProducer:
             self._topics.clear()
             if error.args[0].code() == KafkaError._FATAL:
                 self.close()
-        return _uncertain(str(failure).removeprefix("event.backend: "), "") if queued else failure
+        if not queued:
+            return failure
+        # The call's earlier records are in the queue, and can't be withdrawn.
+        return _uncertain(str(failure).removeprefix("event.backend: "), "connection_lost")
 
     def _connect(self) -> Producer:
         def on_error(error: KafkaError) -> None:
@@ -342,5 +353,5 @@ def _uncertain(detail: str, reason: str) -> UncertainError:
     return UncertainError(
         f"event.backend: {detail}; the events may have been stored, and Kafka doesn't deduplicate "
         "by ID, so consumers may receive them twice if you retry",
-        reason=reason or "connection_lost",
+        reason=reason,
     )

@@ -21,7 +21,7 @@ import msgspec
 
 from microos._base.codec import DECODE_ERRORS
 from microos.event._delivery import ConsumerCore
-from microos.event._group_state_machine import PartitionProgress, UnackedEvent
+from microos.event._group_commands import PartitionProgress, UnackedEvent
 from microos.event._record import StoredEvent
 
 MARK = "microos1:"
@@ -51,24 +51,30 @@ class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
 
 def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
     """Return the offset and the metadata to commit for a partition with a base position."""
-    pending, position = sorted(progress.pending, key=attrgetter("position")), progress.position
-    first = pending[0].position if pending else position + 1
+    pending = sorted(progress.pending, key=attrgetter("position"))
+    position = progress.position
+    first = pending[0].position if pending else position + 1  # The first unhandled position.
     while True:
         positions = [first, *(each.position for each in pending)]
-        attempted = {
-            each.position - first: (each.attempts, each.is_running, each.crashes)
-            for each in pending
-            if each.attempts or each.is_running or each.crashes
-        }
-        gaps = [*map(sub, positions[1:], positions)]
         metadata = _OffsetMetadata(
-            position - first, progress.crashes, progress.releases, gaps, attempted
+            position=position - first,
+            crashes=progress.crashes,
+            is_released=progress.releases,
+            gaps=list(map(sub, positions[1:], positions)),
+            attempted={
+                each.position - first: (each.attempts, each.is_running, each.crashes)
+                for each in pending
+                if each.attempts or each.is_running or each.crashes
+            },
         )
-        text = MARK + b64encode(zlib.compress(msgspec.msgpack.encode(metadata), 1)).decode()
+        compressed = zlib.compress(msgspec.msgpack.encode(metadata), level=1)
+        text = MARK + b64encode(compressed).decode()
         if len(text) <= METADATA_MAX:
             return first - base, text
-        # Treat the later events as unread, at the price of redelivering some.
-        pending, position = pending[: len(pending) // 2], pending[len(pending) // 2].position - 1
+        # Treat the later half of the events as unread, at the price of redelivering some.
+        half = len(pending) // 2
+        position = pending[half].position - 1
+        pending = pending[:half]
 
 
 def from_commit(offset: int, text: str | None, base: int) -> PartitionProgress:
@@ -80,13 +86,13 @@ def from_commit(offset: int, text: str | None, base: int) -> PartitionProgress:
     if text and text.startswith(MARK):
         with suppress(*DECODE_ERRORS, ValueError, zlib.error):
             data = zlib.decompress(b64decode(text.removeprefix(MARK)))
-            found = msgspec.msgpack.decode(data, type=_OffsetMetadata)
+            metadata = msgspec.msgpack.decode(data, type=_OffsetMetadata)
             pending = tuple(
-                UnackedEvent(first + each, *found.attempted.get(each, (0, False, 0)))
-                for each in accumulate(found.gaps)
+                UnackedEvent(first + distance, *metadata.attempted.get(distance, ()))
+                for distance in accumulate(metadata.gaps)
             )
-            position = first + found.position
-            return PartitionProgress(0, position, pending, found.crashes, found.is_released)
+            position = first + metadata.position
+            return PartitionProgress(0, position, pending, metadata.crashes, metadata.is_released)
     return PartitionProgress(0, first - 1, releases=True)
 
 
@@ -112,6 +118,8 @@ class PushedConsumerCore(ConsumerCore):
         partition = self._partitions.get(number)
         if partition is None or partition.is_revoked:
             return
+        # The core finds an event's partition from its key modulo `_partition_count`, so the
+        # partition's number goes into the low bits of each key.
         for each in events:
             if each.position > partition.position or each.position in partition.inherited:
                 self._accept(

@@ -7,7 +7,7 @@ merges the partitions by timestamp, preserving the order within each of them.
 from __future__ import annotations
 
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import accumulate
@@ -21,6 +21,7 @@ from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._kafka.cluster import (
     TIMEOUT,
+    Consumer,
     KafkaCluster,
     KafkaError,
     KafkaException,
@@ -32,6 +33,9 @@ from microos.event._record import StoredEvent, decode_record
 
 POLL_TIMEOUT = 0.25
 """Seconds after which a waiting thread checks whether it is still needed."""
+
+STALL_TIMEOUT = 2 * TIMEOUT
+"""Seconds without a record from an unfinished partition after which a scan fails."""
 
 DISCOVERY_INTERVAL = 2.0
 """Seconds between searches for new topics and partitions."""
@@ -47,30 +51,41 @@ def scan(
     cluster: KafkaCluster, ranges: dict[Partition, range]
 ) -> Iterator[tuple[Partition, StoredEvent]]:
     """Yield the events in some offset ranges. Delete a partition from `ranges` to skip its rest."""
-    for partition in [each for each, offsets in ranges.items() if not offsets]:
-        del ranges[partition]
+    for partition, offsets in list(ranges.items()):
+        if not offsets:
+            del ranges[partition]
     if not ranges:
         return
     with cluster.reading({each: offsets.start for each, offsets in ranges.items()}) as consumer:
-        deadline, active = monotonic() + 2 * TIMEOUT, set(ranges)
+        deadline = monotonic() + STALL_TIMEOUT
+        active = set(ranges)
         while ranges:
             trio.from_thread.check_cancelled()
             if monotonic() > deadline:
                 raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
             for message in poll(consumer, POLL_TIMEOUT):
-                error = message.error()
-                if error is not None and error.code() != KafkaError._PARTITION_EOF:
-                    raise KafkaException(error)
-                partition = cluster.topic_of(message), message.partition()
-                if (offsets := ranges.get(partition)) is not None:
-                    deadline = monotonic() + 2 * TIMEOUT
-                    if error is None and message.offset() in offsets:
-                        yield partition, cluster.event_of(message)
-                    if error is not None or message.offset() + 1 >= offsets.stop:
-                        ranges.pop(partition, None)
-            if finished := active - ranges.keys():
+                is_at_end = _is_end_of_partition(message)
+                partition = (cluster.topic_of(message), message.partition())
+                if partition not in ranges:
+                    continue  # It was fetched before the partition was finished.
+                offsets = ranges[partition]
+                deadline = monotonic() + STALL_TIMEOUT
+                if not is_at_end and message.offset() in offsets:
+                    yield partition, cluster.event_of(message)
+                if is_at_end or message.offset() + 1 >= offsets.stop:
+                    ranges.pop(partition, None)  # The caller may have deleted it already.
+            finished = active - ranges.keys()
+            if finished:  # Otherwise, librdkafka would go on fetching them.
                 consumer.pause([cluster.topic_partition(each) for each in finished])
                 active -= finished
+
+
+def _is_end_of_partition(message: Any) -> bool:
+    """Return whether a message marks the end of its partition, and raise any other error."""
+    error = message.error()
+    if error is not None and error.code() != KafkaError._PARTITION_EOF:
+        raise KafkaException(error)
+    return error is not None
 
 
 def search(
@@ -79,52 +94,100 @@ def search(
     """Return the first `count` matching events, or the last ones, newest first, with `reverse`."""
     partitions = cluster.partitions(event_filter.patterns) if count else []
     starts = cluster.offsets(partitions, event_filter.since)
-    ends = cluster.offsets(partitions, None, stable=True)
-    found: dict[Partition, list[StoredEvent]] = {each: [] for each in partitions}
-    window, size = count, 0
-    while ranges := {
-        each: range(max(starts[each], ends[each] - window) if reverse else starts[each], ends[each])
-        for each in partitions
-        if starts[each] < ends[each] and len(found[each]) < count
-    }:
-        ends |= {each: offsets.start for each, offsets in ranges.items()}
-        matches = {each: deque[StoredEvent]() for each in ranges}
-        with closing(scan(cluster, ranges)) as events:  # type: ignore[type-var]
-            for partition, stored in events:
-                if event_filter.matches_record(decode_record(stored.record)):
-                    kept = matches[partition]
-                    kept.append(stored)
-                    size += len(stored.record)
-                    if len(kept) > count:
-                        size -= len(kept.popleft().record)
-                    if len(kept) == count and not reverse:
-                        del ranges[partition]
-                    if size > SEARCH_BYTES:
-                        raise LimitError(
-                            f"event.backend: the search needs more than {SEARCH_BYTES} bytes of "
-                            "memory; lower its limit, or narrow it down by topic or time"
-                        )
-        for partition, kept in matches.items():
-            found[partition][:0] = kept
+    ends = cluster.offsets(partitions, since=None, stable=True)
+    unread = {each: range(starts[each], ends[each]) for each in partitions}
+    results = _PartitionMatches(cluster, event_filter, count, reverse=reverse)
+    # Kafka can only read forward, so a reverse search reads ever larger windows from the end. A
+    # forward search needs only one round.
+    window = count
+    while True:
+        ranges = {}
+        for partition, offsets in unread.items():
+            if offsets and not results.has_enough(partition):
+                ranges[partition] = offsets[-window:] if reverse else offsets
+        if not ranges:
+            return results.merged()
+        for partition, offsets in ranges.items():
+            unread[partition] = range(starts[partition], offsets.start)
+        results.read(ranges)
         window *= WINDOW_GROWTH
-    ordered = []
-    for part in found.values():
-        times = accumulate((decode_record(stored.record).time for stored in part), max)
-        ordered += [(time, each.position, each) for time, each in zip(times, part, strict=True)]
-    return [stored for _, _, stored in sorted(ordered, reverse=reverse)[:count]]
+
+
+class _PartitionMatches:
+    """The events that a search has found so far in each partition."""
+
+    def __init__(
+        self, cluster: KafkaCluster, event_filter: EventFilter, count: int, *, reverse: bool
+    ) -> None:
+        self._cluster = cluster
+        self._filter = event_filter
+        self._count = count
+        self._reverse = reverse
+        self._events: defaultdict[Partition, list[StoredEvent]] = defaultdict(list)
+        self._size = 0
+
+    def has_enough(self, partition: Partition) -> bool:
+        return len(self._events[partition]) >= self._count
+
+    def read(self, ranges: dict[Partition, range]) -> None:
+        """Add the matches in some offset ranges, which precede those that were read earlier."""
+        matches = {partition: deque[StoredEvent]() for partition in ranges}
+        with closing(scan(self._cluster, ranges)) as events:  # type: ignore[type-var]
+            for partition, stored in events:
+                if not self._filter.matches_record(decode_record(stored.record)):
+                    continue
+                kept = matches[partition]
+                self._keep(kept, stored)
+                if len(kept) == self._count and not self._reverse:
+                    del ranges[partition]  # This makes the scan skip the rest of the partition.
+        for partition, kept in matches.items():
+            self._events[partition] = [*kept, *self._events[partition]]
+
+    def _keep(self, kept: deque[StoredEvent], stored: StoredEvent) -> None:
+        kept.append(stored)
+        self._size += len(stored.record)
+        if len(kept) > self._count:  # A reverse search wants only the newest ones.
+            self._size -= len(kept.popleft().record)
+        if self._size > SEARCH_BYTES:
+            raise LimitError(
+                f"event.backend: the search needs more than {SEARCH_BYTES} bytes of "
+                "memory; lower its limit, or narrow it down by topic or time"
+            )
+
+    def merged(self) -> list[StoredEvent]:
+        """Return the result of the search, ordered by timestamp."""
+        entries = []
+        for events in self._events.values():
+            # Publishers' clocks differ, so sort each event by the latest time in its partition so
+            # far. Otherwise, events with the same key could change places.
+            times = accumulate((decode_record(stored.record).time for stored in events), max)
+            for time, stored in zip(times, events, strict=True):
+                entries.append((time, stored.position, stored))
+        entries.sort(reverse=self._reverse)
+        return [stored for _, _, stored in entries[: self._count]]
 
 
 def fetch(cluster: KafkaCluster, locations: Sequence[tuple[str, int]]) -> dict[int, StoredEvent]:
     """Return those events, given by topic and position, that Kafka still has."""
-    partitions = cluster.partitions([*{topic for topic, _ in locations}])
+    partitions = cluster.partitions(list({topic for topic, _ in locations}))
     offsets: dict[Partition, list[int]] = {}
     for topic, position in locations:
-        candidates = [(position - base_position(*p), p) for p in partitions if p[0] == topic]
-        if nearest := min((each for each in candidates if each[0] >= 0), default=None):
-            offsets.setdefault(nearest[1], []).append(nearest[0])
-    ranges = {each: range(min(found), max(found) + 1) for each, found in offsets.items()}
+        partition = _partition_at(partitions, topic, position)
+        if partition is not None:
+            offsets.setdefault(partition, []).append(position - base_position(*partition))
+    ranges = {each: range(min(wanted), max(wanted) + 1) for each, wanted in offsets.items()}
     positions = {position for _, position in locations}
     return {each.position: each for _, each in scan(cluster, ranges) if each.position in positions}
+
+
+def _partition_at(partitions: list[Partition], topic: str, position: int) -> Partition | None:
+    """Return the partition of a topic whose positions begin closest below `position`."""
+    candidates = [
+        (name, number)
+        for name, number in partitions
+        if name == topic and base_position(name, number) <= position
+    ]
+    return max(candidates, key=lambda partition: base_position(*partition), default=None)
 
 
 class KafkaSubscription:
@@ -148,10 +211,10 @@ class KafkaSubscription:
 
     async def read(self) -> Sequence[StoredEvent]:
         """See `BrokerSubscription`."""
-        found = await self._receive.receive()
-        if isinstance(found, MicroosError):
-            raise found
-        return found
+        received = await self._receive.receive()
+        if isinstance(received, MicroosError):
+            raise received
+        return received
 
     def close(self) -> None:
         """See `BrokerSubscription`."""
@@ -159,26 +222,43 @@ class KafkaSubscription:
         self._send.close()
 
     def _follow(self, ends: dict[Partition, int]) -> None:
-        cluster, known, discover_at = self._cluster, set(ends), 0.0
-        stopped = trio.RunFinishedError, trio.Cancelled, trio.ClosedResourceError
-        with suppress(*stopped), cluster.reading(ends) as consumer:
+        assigned = set(ends)
+        discover_at = 0.0
+        # Sending raises one of these once the subscription or the node has been closed.
+        stopped = (trio.RunFinishedError, trio.Cancelled, trio.ClosedResourceError)
+        with suppress(*stopped), self._cluster.reading(ends) as consumer:
             while not self._is_closed:
                 if monotonic() >= discover_at:
                     with suppress(KafkaException):  # A subscription outlasts any outage.
-                        new = set(cluster.partitions(self._filter.patterns)) - known
-                        starts = cluster.offsets(new, self._filter.since)
-                        consumer.incremental_assign(
-                            [cluster.topic_partition(*each) for each in starts.items()]
-                        )
-                        known |= new
-                    discover_at = monotonic() + (DISCOVERY_INTERVAL if known else POLL_TIMEOUT)
-                events = []
-                for message in poll(consumer, POLL_TIMEOUT):
-                    if (error := message.error()) is None:
-                        stored = cluster.event_of(message, self._hint)
-                        if self._filter.matches_record(decode_record(stored.record)):
-                            events.append(stored)
-                    elif not isinstance(failure := cluster.translate(error), UnavailableError):
-                        trio.from_thread.run(self._send.send, failure, trio_token=self._token)
-                if events:
-                    trio.from_thread.run(self._send.send, events, trio_token=self._token)
+                        assigned |= self._assign_new_partitions(consumer, assigned)
+                    # Until the first topic exists, there is nothing else to do, so look often.
+                    discover_at = monotonic() + (DISCOVERY_INTERVAL if assigned else POLL_TIMEOUT)
+                self._forward(poll(consumer, POLL_TIMEOUT))
+
+    def _assign_new_partitions(
+        self, consumer: Consumer, assigned: set[Partition]
+    ) -> set[Partition]:
+        """Start reading the matching partitions that aren't assigned yet, and return them."""
+        cluster = self._cluster
+        new = set(cluster.partitions(self._filter.patterns)) - assigned
+        starts = cluster.offsets(new, self._filter.since)
+        consumer.incremental_assign(
+            [cluster.topic_partition(partition, offset) for partition, offset in starts.items()]
+        )
+        return new
+
+    def _forward(self, messages: list[Any]) -> None:
+        """Pass the matching events to `read`, along with any errors that aren't outages."""
+        events = []
+        for message in messages:
+            error = message.error()
+            if error is None:
+                stored = self._cluster.event_of(message, self._hint)
+                if self._filter.matches_record(decode_record(stored.record)):
+                    events.append(stored)
+                continue
+            failure = self._cluster.translate(error)
+            if not isinstance(failure, UnavailableError):
+                trio.from_thread.run(self._send.send, failure, trio_token=self._token)
+        if events:
+            trio.from_thread.run(self._send.send, events, trio_token=self._token)

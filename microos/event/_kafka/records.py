@@ -46,7 +46,8 @@ from microos.event._record import (
     original_id,
 )
 
-JSON, BINARY = "application/json", "application/octet-stream"
+JSON = "application/json"
+BINARY = "application/octet-stream"
 STRUCTURED = "application/cloudevents+json"
 
 EXACT_VALUE = "microos_value"
@@ -87,14 +88,15 @@ def _source(cluster: str, origin: str) -> str:
 
 def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, Any]]]:
     """Return the value and the headers of an event's Kafka record."""
-    value, content_type = record.data, record.content_type
+    value = record.data
+    content_type = record.content_type
     # The client library cuts a string at a NUL, so arbitrary text is passed as bytes.
     headers: list[tuple[str, Any]] = [
         ("ce_specversion", "1.0"),
         ("ce_id", (original_id(record) or record.id).encode()),
         ("ce_source", _source(cluster, record.origin)),
         ("ce_type", record.topic),
-        ("ce_time", msgspec.json.encode(_EPOCH + record.time * _MICROSECOND)[1:-1]),
+        ("ce_time", msgspec.json.encode(_EPOCH + record.time * _MICROSECOND)[1:-1]),  # Unquoted.
     ]
     if not content_type:
         value, content_type, is_exact = _render(record.data)
@@ -102,6 +104,7 @@ def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, 
         headers.append((EXACT_VALUE, b"%08x%b" % (crc32(value), exact)))
     headers.append(("content-type", content_type))
     if span := record.span:
+        # The trace ID (16 bytes) is followed by the span ID (8), the flags (1) and any headers.
         flags = span[24] if span[24:] else 0
         parent = format_traceparent(span[:16], int.from_bytes(span[16:24]), flags)
         headers.append(("traceparent", parent))
@@ -147,6 +150,8 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     own_origin = _own_origin(cluster, headers.get("ce_source", ""))
     data = message.value()
     content_type = headers.pop("content-type", "")
+    # An event in structured mode has its attributes in the value. If this cluster published the
+    # record, however, such a value is just the application's payload.
     if own_origin is None and content_type != JSON and media_type(content_type) == STRUCTURED:
         data, content_type = _unwrap(data, headers)
         own_origin = _own_origin(cluster, headers.get("ce_source", ""))
@@ -203,10 +208,13 @@ def _value(data: bytes | None, content_type: str, exact: str, hint: Any) -> tupl
     """Return a record's `data` and `content_type`, given its `EXACT_VALUE` header."""
     if data is None:
         return b"null", JSON
-    if not exact or exact[:8] != f"{crc32(data):08x}":
+    checksum = exact[:8]
+    exact_value = exact[8:]
+    if not exact or checksum != f"{crc32(data):08x}":  # Another producer wrote this value.
         return data, content_type or _guess_type(data, hint)
     try:
-        return b64decode(exact[8:]) if exact[8:] else _pack(data, content_type), ""
+        packed = b64decode(exact_value) if exact_value else _pack(data, content_type)
+        return packed, ""
     except (*DECODE_ERRORS, *ENCODE_ERRORS):
         return data, content_type
 
@@ -233,14 +241,15 @@ def _span(headers: dict[str, str]) -> bytes:
     """Remove the trace context from the headers, and return it as an `EventRecord.span`."""
     if not headers:
         return b""
+    # This is the usual case, and it needs no parsing beyond dropping the version and the dashes.
     if len(headers) == 1 and _is_plain_traceparent(headers.get("traceparent", "")):
         return bytes.fromhex(headers.pop("traceparent")[3:].replace("-", ""))
-    found = {
-        name: text
-        for name in _TRACE_HEADERS
-        if (text := headers.pop(name, "") or headers.pop(f"ce_{name}", ""))
-    }
-    parent = extract_parent(found) if found else None
+    context = {}
+    for name in _TRACE_HEADERS:
+        text = headers.pop(name, "") or headers.pop(f"ce_{name}", "")
+        if text:
+            context[name] = text
+    parent = extract_parent(context) if context else None
     if parent is None:
         return b""
     span = parent.trace + parent.span.to_bytes(8) + bytes([parent.is_sampled | parent.random_flag])
@@ -265,7 +274,8 @@ def _unwrap(data: bytes | None, headers: dict[str, str]) -> tuple[bytes | None, 
         attributes = {name: msgspec.json.decode(each) for name, each in fields.items()}
         content_type = JSON
         if encoded := attributes.pop("data_base64", None):
-            value, content_type = b64decode(encoded), str(attributes.get("datacontenttype", BINARY))
+            value = b64decode(encoded)
+            content_type = str(attributes.get("datacontenttype", BINARY))
     except (*DECODE_ERRORS, ValueError, TypeError):
         return data, STRUCTURED
     attributes.pop("datacontenttype", None)

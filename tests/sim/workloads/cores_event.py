@@ -16,7 +16,13 @@ from microos.event import _group_state_machine as group_state_machine
 from microos.event import _state_machine as event_state_machine
 from microos.event._chunk import EventChunk, EventFilter
 from microos.event._delivery import ConsumerCore, DeadLetter, EventDelivery
-from microos.event._group_state_machine import Command, CommitOffsets, JoinGroup, LeaveGroup
+from microos.event._group_commands import (
+    Command,
+    CommitOffsets,
+    GroupCommandApplied,
+    JoinGroup,
+    LeaveGroup,
+)
 from microos.event._record import EventRecord, decode_record
 from microos.event._state_machine import (
     ClosedChunk,
@@ -216,9 +222,7 @@ class Consumer:
         self._core.committed()
         self._is_reporting, self._report_at = False, self._now() + COMMIT_INTERVAL
 
-    async def _submit(
-        self, command: Command
-    ) -> group_state_machine.GroupCommandApplied | CommandRejected | None:
+    async def _submit(self, command: Command) -> GroupCommandApplied | CommandRejected | None:
         """Commit a command in the session; return None if the session is lost."""
         while not self._session.lost:
             try:

@@ -1,0 +1,413 @@
+"""The sending half of transient pub/sub (`_transient.py`): batching, backpressure and failover.
+
+Batching works like Nagle's algorithm. A message is sent immediately if the destination node has
+acknowledged all earlier messages. Otherwise, the message is buffered and sent in the next batch.
+Batches arrive in the order in which they were sent (see `ORDERED` in `rpc/lanes.py`).
+
+A *delivery* is one message for one subscription. The receiver responds with the indexes of the
+deliveries that it rejects, and each of those goes to another subscriber in its group, if there is
+one. A batch whose fate is unknown is never sent again, because delivery is at most once.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Annotated
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import NodeId, is_untrusted
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.calls.outgoing import Outcome
+from microos._cluster.kernel import Kernel
+from microos._security.access import on_behalf_of
+from microos.errors import (
+    MicroosError,
+    RemoteProtocolError,
+    UnauthorizedError,
+    UnavailableError,
+)
+from microos.event._interest import SubscriptionTarget
+from microos.event._topic import (
+    may_read,
+    require_publishable,
+)
+
+ENDPOINT = "microos.messages"
+FORWARD_ENDPOINT = "microos.messages.relay"
+"""The endpoint at which a trusted node accepts an untrusted client's messages for any node."""
+
+TIMEOUT = 5.0
+"""Seconds to wait for a message to be acknowledged."""
+
+IN_FLIGHT_MAX = 512
+"""The number of unacknowledged messages to one node at which backpressure applies to publishers."""
+
+BATCH_SIZE = 128
+BATCH_BYTES = 64 * limits.KIB
+"""A batch that reaches either limit is sent without waiting for the previous acknowledgment.
+
+`BATCH_SIZE` counts *deliveries*: a message counts once for each subscription that it is for.
+"""
+
+RECIPIENTS_MAX = 16_384
+"""The number of subscriptions that one envelope may name, which bounds the work for a batch."""
+
+YIELD_EVERY = 64
+"""The number of messages after which a publisher yields to the application's other tasks."""
+
+WAIT_MAX = 0.05
+"""The maximum number of seconds that backpressure blocks a publisher.
+
+If the wait times out, the destination node is marked as slow and no longer blocks publishers until
+it responds again.
+"""
+
+EXIT_WAIT_MAX = 0.5
+"""Seconds for which a stopping node waits until its last messages have been acknowledged."""
+
+
+class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
+    """A message addressed to subscriptions on one node."""
+
+    topic: str
+    subscription: str
+    """The name under which the receiving node announced the subscription."""
+    value: msgspec.Raw
+    span: bytes = b""
+    """The publisher's span context (see `rpc/messages.py`), or empty outside a trace."""
+    client_id: str = ""
+    """The sender, if a member has authorized the message: an untrusted client, or that member."""
+    more_subscriptions: Annotated[tuple[str, ...], msgspec.Meta(max_length=RECIPIENTS_MAX)] = ()
+    """The node's other subscriptions that get the same message."""
+
+    def subscriptions(self) -> tuple[str, ...]:
+        return (self.subscription, *self.more_subscriptions)
+
+
+_Fallbacks = Sequence[SubscriptionTarget]
+"""The other subscribers in a group, to which a delivery can fail over."""
+
+NO_FALLBACKS: _Fallbacks = ()
+
+_OnResponse = Callable[[Outcome | list[int]], None]
+"""Receives the outcome of a batch: a response, an error, or the result of `_deliver`."""
+
+
+class _MessageOutbox(msgspec.Struct, eq=False):
+    """The unacknowledged messages for one node."""
+
+    node_id: NodeId
+    waiting: list[MessageEnvelope] = []
+    """The messages that haven't been sent yet."""
+    fallbacks: list[_Fallbacks] = []
+    """One item for each delivery of the unsent messages, in order."""
+    size: int = 0
+    """The size of the unsent messages in bytes."""
+    count: int = 0
+    """The number of unacknowledged messages, whether sent or not."""
+    calls: int = 0
+    """The number of calls in flight."""
+    is_slow: bool = False
+    """Whether backpressure has timed out, which suspends it until the node responds again."""
+
+
+_Batch = Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
+decode_batch: Decoder[list[MessageEnvelope]] = Decoder(_Batch)
+_decode_forwarded: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
+_decode_rejected: Decoder[list[int]] = Decoder(list[int])
+"""Decodes the indexes of a batch's rejected deliveries. `~index` marks an unreadable one."""
+
+
+class MessageSender:
+    """Sends this node's messages, and those that it forwards for untrusted clients."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._access = kernel.access
+        self._clock = kernel.runtime.clock
+        self._random = kernel.runtime.random("messages")
+        self._outboxes: dict[NodeId, _MessageOutbox] = {}
+        self._published = 0
+        self._confirmed = trio.lowlevel.ParkingLot()
+        """The tasks that wait for an outbox to drain. Every response wakes them."""
+        if not kernel.local.is_untrusted:
+            kernel.gateway.serve(FORWARD_ENDPOINT, self._forward_for_client)
+        kernel.shutdown.on_leave(self._finish_sending)
+
+    def send_to_all(
+        self,
+        topic: str,
+        value: msgspec.Raw,
+        receivers: Sequence[Sequence[SubscriptionTarget]],
+        span: bytes,
+    ) -> Awaitable[None]:
+        """Send a message, and return an awaitable that applies backpressure."""
+        full: Sequence[_MessageOutbox] = ()
+        for outbox in self.send(topic, value, receivers, span):
+            if outbox.count >= IN_FLIGHT_MAX:
+                full = (*full, outbox)
+        self._published += 1
+        if full or self._published % YIELD_EVERY == 0:
+            return self._wait_for_room(full)
+        return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
+
+    def has_room(self, node_id: NodeId) -> bool:
+        """Return whether a node is below its limit of unacknowledged messages."""
+        outbox = self._outboxes.get(node_id)
+        return outbox is None or outbox.count < IN_FLIGHT_MAX
+
+    def send(
+        self,
+        topic: str,
+        value: msgspec.Raw,
+        receivers: Sequence[Sequence[SubscriptionTarget]],
+        span: bytes,
+        client_id: str = "",
+    ) -> Sequence[_MessageOutbox]:
+        """Send a message to one target of each receiver, and return the outboxes that it used."""
+        if len(receivers) == 1:  # This is the common case, and it needs no grouping by node.
+            target, others = self._choose(receivers[0])
+            envelope = MessageEnvelope(topic, target.name, value, span, client_id)
+            return (self._enqueue(target.node_id, envelope, (others,)),)
+        by_node: defaultdict[NodeId, dict[str, _Fallbacks]] = defaultdict(dict)
+        for targets in receivers:
+            target, others = self._choose(targets)
+            by_node[target.node_id][target.name] = others
+        outboxes = []
+        for node_id, deliveries in by_node.items():
+            names = tuple(deliveries)
+            fallbacks = tuple(deliveries.values())
+            # One envelope is enough, unless the node has more recipients than it may name.
+            for start in range(0, len(names), RECIPIENTS_MAX):
+                end = start + RECIPIENTS_MAX
+                more = names[start + 1 : end]
+                envelope = MessageEnvelope(topic, names[start], value, span, client_id, more)
+                outboxes.append(self._enqueue(node_id, envelope, fallbacks[start:end]))
+        return outboxes
+
+    def _choose(
+        self, targets: Sequence[SubscriptionTarget]
+    ) -> tuple[SubscriptionTarget, _Fallbacks]:
+        """Return a random member of a group, and the remaining members."""
+        if len(targets) == 1:
+            return targets[0], NO_FALLBACKS
+        target = self._random.choice([t for t in targets if t.is_usable] or targets)
+        return target, [t for t in targets if t is not target]
+
+    def _enqueue(
+        self, node_id: NodeId, envelope: MessageEnvelope, fallbacks: Sequence[_Fallbacks]
+    ) -> _MessageOutbox:
+        outbox = self._outboxes.get(node_id)
+        if outbox is None:
+            outbox = self._outboxes[node_id] = _MessageOutbox(node_id)
+        outbox.waiting.append(envelope)
+        outbox.fallbacks += fallbacks
+        outbox.count += 1
+        outbox.size += len(envelope.value)
+        if not outbox.calls or len(outbox.fallbacks) >= BATCH_SIZE or outbox.size >= BATCH_BYTES:
+            self._flush(outbox)
+        return outbox
+
+    def _flush(self, outbox: _MessageOutbox) -> None:
+        """Send an outbox's unsent messages in a single call."""
+        envelopes = outbox.waiting
+        done = partial(self._on_response, outbox, envelopes, outbox.fallbacks)
+        outbox.waiting = []
+        outbox.fallbacks = []
+        outbox.size = 0
+        outbox.calls += 1
+        kernel = self._kernel
+        node_id = outbox.node_id
+        deadline = self._clock.now() + TIMEOUT
+        if outbox.calls > limits.RPC_CALLS_MAX:
+            # A slow node no longer holds publishers back, so nothing else bounds its backlog.
+            done(UnavailableError("the node has too many unacknowledged messages"))
+        elif node_id == kernel.node_id or not (kernel.local.is_untrusted or is_untrusted(node_id)):
+            kernel.calls.post(node_id, ENDPOINT, encode(envelopes), deadline, done, gather=True)
+        elif kernel.local.is_untrusted:
+            self._send_as_client(node_id, envelopes, deadline, done)
+        else:
+            kernel.tasks.spawn(partial(self._send_to_client, node_id, envelopes, deadline, done))
+
+    def _send_as_client(
+        self, node_id: NodeId, envelopes: list[MessageEnvelope], deadline: float, done: _OnResponse
+    ) -> None:
+        """Hand this untrusted client's batch to a trusted node, which authorizes it."""
+        calls = self._kernel.calls
+        next_hop = self._kernel.log.followed if is_untrusted(node_id) else node_id
+        if next_hop is None:
+            calls.scheduler.call_soon(partial(done, UnavailableError("no member")))
+        else:
+            body = encode((node_id, envelopes))
+            calls.post(next_hop, FORWARD_ENDPOINT, body, deadline, done, gather=True)
+
+    async def _send_to_client(
+        self, node_id: NodeId, envelopes: list[MessageEnvelope], deadline: float, done: _OnResponse
+    ) -> None:
+        """Send a batch to an untrusted client. Authorizing it may block, so this needs a task."""
+        try:
+            rejected = await self._deliver(node_id, _by_index(envelopes), deadline)
+        except MicroosError as error:
+            done(error)
+        else:
+            done(rejected)
+
+    async def _forward_for_client(self, call: IncomingCall) -> bytes:
+        """Deliver the messages that an untrusted client is allowed to publish."""
+        node_id, envelopes = _decode_forwarded(call.body)
+        _check_recipients(envelopes)
+        allowed = {}
+        for index, envelope in _by_index(envelopes).items():
+            try:
+                require_publishable(self._access, envelope.topic)
+            except UnauthorizedError:
+                self._kernel.runtime.counters["messages.forbidden"] += 1
+                continue
+            # A forwarded event has a header, so it can be slightly larger than a message.
+            if len(envelope.value) + len(envelope.span) > limits.MESSAGE_MAX + 2 * limits.KIB:
+                self._kernel.runtime.counters["messages.lost"] += 1
+            else:
+                allowed[index] = msgspec.structs.replace(envelope, client_id=call.caller)
+        with on_behalf_of(None):
+            deadline = min(call.deadline, self._clock.now() + TIMEOUT)
+            return encode(await self._deliver(node_id, allowed, deadline))
+
+    async def _deliver(
+        self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
+    ) -> list[int]:
+        """Send a node the messages that it may read. See `_decode_rejected` for the result.
+
+        Args:
+            envelopes: The messages, each under the index of its first delivery.
+        """
+        readable = envelopes
+        if is_untrusted(node_id):
+            with on_behalf_of(await self._kernel.gateway.identify(node_id, deadline)):
+                readable = {
+                    index: envelope
+                    for index, envelope in envelopes.items()
+                    if may_read(self._access, envelope.topic)
+                }
+        unreadable = {index: each for index, each in envelopes.items() if index not in readable}
+        rejected = [~index for index in _delivery_indexes(unreadable)]
+        if not readable:
+            return rejected
+        body = encode(list(readable.values()))
+        reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
+        if reply.body:
+            # The node numbers only the deliveries that it was sent, so translate its indexes back
+            # to those of the whole batch.
+            declined = set(_decode_rejected(reply.body))
+            for sent_index, index in enumerate(_delivery_indexes(readable)):
+                if sent_index in declined:
+                    rejected.append(index)
+        return rejected
+
+    def _on_response(
+        self,
+        outbox: _MessageOutbox,
+        envelopes: Sequence[MessageEnvelope],
+        fallbacks: Sequence[_Fallbacks],
+        outcome: Outcome | list[int],
+    ) -> None:
+        """Process an acknowledgment, resending rejected messages to other group members."""
+        outbox.calls -= 1
+        outbox.count -= len(envelopes)
+        batch = range(len(fallbacks))
+        failed: Collection[int] = ()
+        if not isinstance(outcome, MicroosError):
+            outbox.is_slow = False
+            try:
+                if not isinstance(outcome, list):
+                    outcome = _decode_rejected(outcome.body) if outcome.body else []
+                if outcome:
+                    failed = _failed_deliveries(set(outcome), fallbacks)
+            except RemoteProtocolError:
+                self._kernel.runtime.counters["messages.lost"] += len(batch)
+        elif isinstance(outcome, UnavailableError):
+            failed = batch  # Nothing was delivered, so it is safe to fail over.
+        else:
+            # The batch may have arrived, and failing over could deliver a message twice.
+            self._kernel.runtime.counters["messages.lost"] += len(batch)
+        if failed:
+            self._fail_over(envelopes, fallbacks, failed)
+        if outbox.waiting:
+            self._flush(outbox)
+        elif not outbox.count:
+            self._outboxes.pop(outbox.node_id, None)
+        self._confirmed.unpark_all()
+
+    def _fail_over(
+        self,
+        envelopes: Sequence[MessageEnvelope],
+        fallbacks: Sequence[_Fallbacks],
+        failed: Collection[int],
+    ) -> None:
+        """Send the failed deliveries of a batch to other members of their groups, if any."""
+        for first, envelope in _by_index(envelopes).items():
+            receivers = []
+            for index in range(first, first + len(envelope.subscriptions())):
+                if index not in failed:
+                    continue
+                if fallbacks[index]:
+                    receivers.append(fallbacks[index])
+                else:
+                    self._kernel.runtime.counters["messages.lost"] += 1
+            self.send(envelope.topic, envelope.value, receivers, envelope.span, envelope.client_id)
+
+    async def _wait_for_room(self, full: Sequence[_MessageOutbox]) -> None:
+        """Yield to other tasks, and wait up to `WAIT_MAX` for each full outbox to drain."""
+        await trio.lowlevel.checkpoint()
+        for outbox in full:
+            if outbox.is_slow:
+                continue
+            with self._clock.timeout_at(self._clock.now() + WAIT_MAX) as scope:
+                while outbox.count >= IN_FLIGHT_MAX:
+                    await self._confirmed.park()
+            outbox.is_slow = scope.cancelled_caught
+
+    async def _finish_sending(self) -> None:
+        """Keep the links open for the messages that are still waiting behind an earlier batch."""
+        with self._clock.timeout_at(self._clock.now() + EXIT_WAIT_MAX):
+            while self._outboxes:
+                await self._confirmed.park()
+
+
+def _failed_deliveries(rejected: set[int], fallbacks: Sequence[_Fallbacks]) -> set[int]:
+    """Return the deliveries that must fail over or count as lost (see `_decode_rejected`)."""
+    failed = set()
+    for index, others in enumerate(fallbacks):
+        is_unreadable = ~index in rejected
+        # A message that its only subscriber may not read doesn't count as lost.
+        if index in rejected or (is_unreadable and others):
+            failed.add(index)
+    return failed
+
+
+def _by_index(envelopes: Iterable[MessageEnvelope]) -> dict[int, MessageEnvelope]:
+    """Return the messages of a batch, each under the index of its first delivery."""
+    indexed = {}
+    index = 0
+    for envelope in envelopes:
+        indexed[index] = envelope
+        index += len(envelope.subscriptions())
+    return indexed
+
+
+def _delivery_indexes(envelopes: Mapping[int, MessageEnvelope]) -> Iterator[int]:
+    for first, envelope in envelopes.items():
+        yield from range(first, first + len(envelope.subscriptions()))
+
+
+def _check_recipients(envelopes: Sequence[MessageEnvelope]) -> None:
+    """Reject an untrusted client's batch if it would cause more work than an honest one can."""
+    recipients = [envelope.subscriptions() for envelope in envelopes]
+    is_too_large = sum(map(len, recipients)) > BATCH_SIZE + RECIPIENTS_MAX
+    if is_too_large or any(len(set(names)) < len(names) for names in recipients):
+        raise RemoteProtocolError("a batch of messages names too many subscriptions, or one twice")
