@@ -169,7 +169,7 @@ class Topic(Handle, Generic[T]):
                 value,
                 key=keys[i] if keys else "",
                 id=ids[i] if ids else "",
-                metadata=metadata[i],
+                metadata=metadata[i] if metadata else {},
                 content_type=content_type,
                 codec=self._codec,
             )

@@ -77,7 +77,7 @@ async def test_events_are_stored_once_searched_and_replayed(app: App) -> None:
 
     assert await topic.publish(Order(id=0), key="ann", id="a", metadata={"shop": "paris"}) == "a"
     assert await topic.publish(Order(id=9), key="ann", id="a") == "a"
-    await topic.publish_many([Order(id=1), Order(id=2)], keys=["bob", "ann"])
+    await topic.publish_many([Order(id=1), Order(id=2)], keys=["bob", "ann"], ids=[], metadata=[])
 
     async with node.events.topic("order.*", Order).subscribe(since=0) as reader:
         events = [await anext(reader) for _ in range(3)]
