@@ -77,8 +77,9 @@ class DataPaths(Generic[P]):
             needs_loop: Whether the operation needs tasks or timeouts, which threads don't have.
         """
         front_end = current_front_end.get()
-        if front_end is None:
-            return operation(None if self._is_closed else self._in_node_loop, *arguments)
+        if front_end is None:  # The caller is already in the node's loop.
+            path = None if self._is_closed else self._in_node_loop
+            return operation(path, *arguments)
         if not self._is_closed:
             if self.loop is not None and front_end.owns_running_loop():
                 return operation(self.loop, *arguments)
@@ -99,6 +100,7 @@ class DataPaths(Generic[P]):
         """Create a path. Thread-safe."""
         path = self._factory.create(scheduler, on_error)
         self.open[path] = None
+        # Check after registering the path, so that it can't slip past a concurrent `close`.
         if self._is_closed:
             path.close()
         return path

@@ -78,6 +78,14 @@ class CircuitStateChanged(msgspec.Struct, frozen=True):
     """The minimum number of seconds that the circuit stays open, or 0 in the other states."""
 
 
+class WindowHalf(msgspec.Struct, gc=False):
+    """The outcomes in one half of a circuit's sliding window."""
+
+    calls: int = 0
+    failures: float = 0.0
+    """The total weight of the failures."""
+
+
 class Circuit:
     """The circuit breaker for one endpoint on one instance."""
 
@@ -95,12 +103,14 @@ class Circuit:
         self.opened_at = 0.0
         """The time at which the circuit last left the closed state."""
         self._openings = 0
+        """How often the circuit has opened since it last closed. Each time doubles the cooldown."""
         self._consecutive = 0.0
+        """The total weight of the failures since the last success."""
         self._successes = 0
         self._half_ends = 0.0
         """The time at which the current half of the sliding window ends."""
-        self._calls = [0.0, 0.0]
-        self._failures = [0.0, 0.0]
+        self._current = WindowHalf()
+        self._previous = WindowHalf()
 
     def allows_call(self, now: float) -> bool:
         """Return whether a call may be sent now."""
@@ -139,7 +149,7 @@ class Circuit:
             self._consecutive = 0.0
             if now >= self._half_ends:
                 self._begin_half(now)
-            self._calls[0] += 1
+            self._current.calls += 1
         elif self.state == CircuitState.HALF_OPEN:
             self.trial_calls -= 1
             self._successes += 1
@@ -160,8 +170,8 @@ class Circuit:
             self._consecutive += weight
             if now >= self._half_ends:
                 self._begin_half(now)
-            self._calls[0] += 1
-            self._failures[0] += weight
+            self._current.calls += 1
+            self._current.failures += weight
             if self._consecutive >= self._settings.consecutive or self._is_ratio_reached():
                 self._open(now, random)
                 return True
@@ -183,22 +193,22 @@ class Circuit:
         self.generation += 1
         self.trial_calls = self._successes = 0
         self._consecutive = 0.0
-        self._calls = [0.0, 0.0]
-        self._failures = [0.0, 0.0]
-
-    # The sliding window is stored as two buckets: [current half, previous half].
+        self._current = WindowHalf()
+        self._previous = WindowHalf()
 
     def _begin_half(self, now: float) -> None:
+        """Slide the window forward, so that its current half contains `now`."""
         width = self._settings.window / 2
-        follows = now < self._half_ends + width
-        self._calls = [0.0, self._calls[0] if follows else 0.0]
-        self._failures = [0.0, self._failures[0] if follows else 0.0]
+        # After a pause in the calls, the half that has ended is too old to count.
+        is_adjacent = now < self._half_ends + width
+        self._previous = self._current if is_adjacent else WindowHalf()
+        self._current = WindowHalf()
         self._half_ends = (now // width + 1) * width
 
     def _is_ratio_reached(self) -> bool:
-        calls = sum(self._calls)
-        threshold = self._settings.failure_ratio * calls
-        return calls >= self._settings.minimum and sum(self._failures) >= threshold
+        calls = self._current.calls + self._previous.calls
+        failures = self._current.failures + self._previous.failures
+        return calls >= self._settings.minimum and failures >= self._settings.failure_ratio * calls
 
     def check(self) -> None:
         """Assert all invariants."""
@@ -206,7 +216,7 @@ class Circuit:
         assert self.trial_calls == 0 or self.state == CircuitState.HALF_OPEN
         assert 0 <= self._successes < SUCCESSES_TO_CLOSE
         assert 0.0 <= self._consecutive < self._settings.consecutive
-        assert all(f <= c for f, c in zip(self._failures, self._calls, strict=True))
+        assert all(half.failures <= half.calls for half in (self._current, self._previous))
         assert (self._openings == 0) == (self.state == CircuitState.CLOSED)
 
 
@@ -276,7 +286,8 @@ class EndpointCircuits:
         Cost:
             O(n).
         """
-        closed, cooling = 0, 0
+        closed = 0
+        cooling = 0
         for instance in instances:
             circuit = self.unhealthy.get(instance.node_id)
             if circuit is None or circuit.state == CircuitState.CLOSED:
@@ -285,8 +296,10 @@ class EndpointCircuits:
                 cooling += 1
         if closed == len(instances):
             return instances
+        # Panic mode protects the closed circuits' instances from overload. Without any, calls fail
+        # fast instead.
         panic = closed > 0 and cooling > self._settings.eject_max * len(instances)
-        return [i for i in instances if self._allows_call(i.node_id, now, panic)]
+        return [each for each in instances if self._allows_call(each.node_id, now, panic)]
 
     def _allows_call(self, node: str, now: float, panic: bool) -> bool:
         circuit = self.unhealthy.get(node)
@@ -303,7 +316,7 @@ class EndpointCircuits:
                 if weight < 1.0:
                     penalties[node] = 1.0 / weight
                 else:
-                    del self.unhealthy[node]
+                    del self.unhealthy[node]  # Its slow start is over.
         return penalties
 
     def retry_after(self, instances: Sequence[Candidate], now: float) -> float:
@@ -340,13 +353,13 @@ class EndpointCircuits:
 
     def open_since(self, now: float) -> dict[str, float]:
         """Return when each circuit that is blocking calls opened, keyed by node ID."""
-        return {
-            node: circuit.opened_at
-            for node, circuit in self.unhealthy.items()
+        opened_at = {}
+        for node, circuit in self.unhealthy.items():
             # Only a call closes a circuit, so one that nobody calls anymore is left out.
-            if circuit.state != CircuitState.CLOSED
-            and (circuit.trial_calls or now < circuit.until + IDLE_AFTER)
-        }
+            is_in_use = circuit.trial_calls > 0 or now < circuit.until + IDLE_AFTER
+            if circuit.state != CircuitState.CLOSED and is_in_use:
+                opened_at[node] = circuit.opened_at
+        return opened_at
 
     def states(self) -> Mapping[str, str]:
         """Return the circuit state of each instance that has been called, keyed by node ID."""

@@ -61,7 +61,9 @@ class RetryBudget:
         """Advance the window to `now`, resetting the counters of expired intervals."""
         interval = int(now / INTERVAL_WIDTH)
         if interval > self._interval:
-            for passed in range(max(self._interval + 1, interval - INTERVALS + 1), interval + 1):
+            # However long the pause was, each counter only has to be reset once.
+            first = max(self._interval + 1, interval - INTERVALS + 1)
+            for passed in range(first, interval + 1):
                 self._calls[passed % INTERVALS] = self._used[passed % INTERVALS] = 0
             self._interval = interval
             self._ends = (interval + 1) * INTERVAL_WIDTH

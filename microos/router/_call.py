@@ -147,20 +147,27 @@ class CallDispatcher:
         shared = self._shared
         endpoint = shared.endpoints.get(name)
         if endpoint is None or not endpoint.service.was_known:
+            # Only the node's thread may create routing state. For an unknown service, it also
+            # refreshes the advice that the error will give.
             endpoint = await self._scheduler.in_node(run_inline(partial(shared.look_up, name)))
+
         span = shared.recorder.span("call", name, durations=shared.durations)
         service = endpoint.service.name
         token = self._access.token_for(service)
         # Flag admin commands so that they don't inherit the permissions of this node's service.
-        flags = contract.flags if actor.get() is None else contract.flags | command_flags()
+        flags = contract.flags
+        if actor.get() is not None:
+            flags |= command_flags()
         call = OutgoingCall(contract, service, name, arguments, deadline, span, key, token, flags)
         if only is not None or streams is not None:
             call._only = only
             call._streams = streams
+
         endpoint.calls += 1
         endpoint.in_progress += 1
         try:
             if token and acts_for_operator():
+                # An untrusted callee could replay an operator's token, so it gets a bound one.
                 # The callee isn't known yet, and retries and hedges may each choose another one.
                 binding = self._access.authority.bind(token, deadline - now)
                 call._bound_token = await self._scheduler.in_node(binding)
@@ -169,6 +176,7 @@ class CallDispatcher:
                 with span.as_current():
                     result = await self._run_middleware(call)
             else:
+                # This is `_innermost` without the executor, inlined because most calls get here.
                 encoded = self._route(call, contract.encode(arguments), endpoint, now)
                 try:
                     result = await self._attempt(encoded, encoded.first_attempt)
@@ -177,7 +185,8 @@ class CallDispatcher:
         except BaseException as error:
             if call._routed is not None:
                 call._routed.close()  # A signal handler may have raised outside `_attempt`'s `try`.
-            endpoint.errors += outcome_of(error) == FAILED
+            if outcome_of(error) == FAILED:
+                endpoint.errors += 1
             span.end(error)
             raise
         finally:
@@ -194,7 +203,7 @@ class CallDispatcher:
         """
         if timeout is None:
             timeout = self._shared.timeout if contract.timeout is None else contract.timeout
-        if not timeout > 0.0:
+        if not timeout > 0.0:  # Unlike `<=`, this also rejects NaN.
             raise ValueError(f"{contract.name}: the timeout must be positive, got {timeout!r}")
         outer = current_deadline.get()
         if outer is not None and outer.deadline < inf:
@@ -214,9 +223,12 @@ class CallDispatcher:
             try:
                 return await self._chain(call)
             except UnavailableError as error:
+                # `UnavailableError` promises that no handler ran, but middleware may raise it after
+                # an attempt that did start one.
                 if call._started:
                     raise _interrupted_error(call, error) from error
                 raise
+        # We only get here if the timeout has cancelled the chain.
         message = (
             f"call to {call.endpoint!r} timed out in middleware; increase the timeout or reduce "
             "the middleware's latency"
@@ -281,13 +293,17 @@ class CallDispatcher:
         endpoint = encoded.endpoint
         retry_state = encoded.retry_state
         if call._streams is not None and call._streams.have_started:
-            raise retry_state.final_error(error)
+            raise retry_state.final_error(error)  # The items can't be transferred again.
+
+        # A rejected token is renewed once per call, and doesn't count as a failure or a retry.
         if not encoded.has_renewed_token and self._access.is_token_rejection(call.endpoint, error):
             renewal = self._access.authority.renewed(call._token, call.deadline)
-            if token := await self._scheduler.in_node(renewal):
+            token = await self._scheduler.in_node(renewal)
+            if token:
                 call._token = token
                 encoded.has_renewed_token = True
                 return self._scheduler.now()
+
         assert call.instance is not None
         retry_state.failed(call.instance.node, error)
         if lacks_endpoint(error) and endpoint.is_missing:
@@ -313,21 +329,23 @@ class CallDispatcher:
             return await self._attempt(encoded, attempt)
 
         call = encoded.call
-        started = call._started
+        started_before = call._started
         try:
             return await compose(self._attempt_middleware, innermost)(call)
         except MicroosError as error:
-            if call._started > started and never_started(error):
+            # If this attempt may have started a handler, an error from middleware that says
+            # otherwise would make an unsafe retry look safe.
+            if call._started > started_before and never_started(error):
                 raise _interrupted_error(call, error) from error
             raise
         finally:
-            attempt.close()
+            attempt.close()  # The middleware may never have proceeded to `_attempt`.
 
     async def _attempt(self, encoded: EncodedCall, attempt: RoutedAttempt) -> Any:
         """Send the request, and report its outcome to the balancer, circuit breaker and span."""
         call = encoded.call
-        number = call.attempt
-        call._started += 1
+        number = call.attempt  # A hedge would increment `call.attempt` while we wait.
+        call._started += 1  # `_record_failure` takes this back if no handler has started.
         try:
             if call._streams is not None:
                 response = await self._stream(encoded, attempt)
@@ -346,15 +364,18 @@ class CallDispatcher:
         except BaseException as error:
             to_raise = _record_failure(call, number, attempt, error, self._scheduler.now())
             if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
+                # Rebuilding the application's exception class runs its code, so it needs the
+                # executor.
                 restored = await self._executor(partial(restore, to_raise))
                 raise restored from restored.__cause__
             if to_raise is error:
                 raise
             raise to_raise from error
+
         instance = attempt.instance
         if call.instance is not instance:  # A hedge responded first.
             call._span.record_attempt(number, instance.name, now - attempt.since, CANCELLED)
-        elif number == 1:
+        elif number == 1:  # The only attempt needs no record apart from the call's span.
             call._span.node = instance.name
         else:
             call._span.record_attempt(number, instance.name, now - attempt.since, "")
@@ -395,6 +416,7 @@ class CallDispatcher:
         except MicroosError as error:
             if waiter not in self._hedges:
                 raise
+            # The request has failed, but one of its hedges may still succeed.
             return await self._hedges[waiter].wait_for_response(error)
         finally:
             del self._hedgeable[waiter]
@@ -414,19 +436,23 @@ class CallDispatcher:
         now = self._scheduler.now()
         for waiter, request in list(self._hedgeable.items()):
             hedges = self._hedges.get(waiter)
-            endpoint = request.encoded.endpoint
             newest = request.attempt if hedges is None else hedges.newest
-            if newest.is_orphaned:
-                is_due = bool(endpoint.candidates)
-            else:
-                delay = endpoint.hedge_delay(request.encoded.call.deadline - newest.since)
-                is_due = len(endpoint.candidates) > 1 and now - newest.since >= delay
-            if is_due:
-                if hedges is None:
-                    hedges = HedgedRequest(request, waiter, self._calls)
-                    self._hedges[waiter] = hedges
-                with shared_state.lock:
-                    hedges.send(now)
+            if not _is_hedge_due(request.encoded, newest, now):
+                continue
+            if hedges is None:
+                hedges = HedgedRequest(request, waiter, self._calls)
+                self._hedges[waiter] = hedges
+            with shared_state.lock:
+                hedges.send(now)
+
+
+def _is_hedge_due(encoded: EncodedCall, newest: RoutedAttempt, now: float) -> bool:
+    """Return whether a call's newest request is overdue, and another instance could take it."""
+    endpoint = encoded.endpoint
+    if newest.is_orphaned:
+        return bool(endpoint.candidates)  # Its own instance is no longer among them.
+    delay = endpoint.hedge_delay(encoded.call.deadline - newest.since)
+    return len(endpoint.candidates) > 1 and now - newest.since >= delay
 
 
 def _route_retry(encoded: EncodedCall, now: float) -> RoutedAttempt:
@@ -441,7 +467,7 @@ def _route_retry(encoded: EncodedCall, now: float) -> RoutedAttempt:
         if retry_state.last is not None:
             error.__cause__ = retry_state.last
         raise retry_state.final_error(error)  # noqa: B904 - `from` would replace a handler's cause
-    if candidate is None:
+    if candidate is None:  # Every instance has declined the call.
         assert retry_state.last is not None
         raise retry_state.final_error(retry_state.last)
     return encoded.endpoint.begin(candidate, now)
@@ -462,18 +488,22 @@ def _record_failure(
     call: OutgoingCall, number: int, attempt: RoutedAttempt, error: BaseException, now: float
 ) -> BaseException:
     """Record and close a failed attempt, and return the error to raise."""
-    call._started -= never_started(error)
+    if never_started(error):
+        call._started -= 1
     streams = call._streams
     with shared_state.lock:
         if isinstance(error, MicroosError):
+            # A stream that fails after its first item doesn't count against the instance.
             if streams is None or not streams.have_started:
                 attempt.failed(error, now)
         elif now >= call.deadline and streams is None:
+            # A cancellation at or after the deadline is a timeout in all but name.
             attempt.timed_out(now)
         elif streams is None:
             # A caller with its own, shorter timeout would otherwise hide an instance that hangs.
             attempt.measure(error, now)
         attempt.close()
+    # Without a load report, the error comes from the transport rather than from the handler.
     if isinstance(error, UncertainError) and load_of(error) is None:
         error = _no_response_error(call, call.deadline - attempt.since, error)
     call._span.record_attempt(number, attempt.instance.name, now - attempt.since, error)

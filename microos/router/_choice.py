@@ -77,7 +77,9 @@ class SelectedInstance:
         with shared_state.lock:
             ranked = (row.candidate for row in rank(endpoint, self._clock.now()))
             others = (
-                endpoint.service.instances[c.node_id] for c in ranked if c is not self._candidate
+                endpoint.service.instances[each.node_id]
+                for each in ranked
+                if each is not self._candidate
             )
             return (self.instance, *others)
 
@@ -96,7 +98,8 @@ class SelectedInstance:
                 with HTTP 502. The router then avoids the instance briefly but doesn't open its
                 circuit. Defaults to False.
         """
-        self._error, self._is_upstream = error, upstream
+        self._error = error
+        self._is_upstream = upstream
 
     def __exit__(
         self,
@@ -114,7 +117,8 @@ class SelectedInstance:
                 self._attempt.close()  # A cancelled request is neither a success nor a failure.
 
     def _begin(self) -> None:
-        endpoint, now = self._endpoint, self._clock.now()
+        endpoint = self._endpoint
+        now = self._clock.now()
         endpoint.calls += 1
         # Recheck the instance, because it may have left the cluster since it was selected, or
         # another thread may have started a trial call through its circuit breaker.
@@ -122,20 +126,23 @@ class SelectedInstance:
             self._attempt = endpoint.begin(self._candidate, now)
 
     def _end(self) -> None:
-        endpoint, attempt, now = self._endpoint, self._attempt, self._clock.now()
+        endpoint = self._endpoint
+        attempt = self._attempt
+        now = self._clock.now()
         if self._error:
             endpoint.errors += 1
         else:
             endpoint.successes += 1
         if attempt is None:
-            return
+            return  # `_begin` found the instance unusable, so there is nothing to report to.
         if self._is_upstream:
             attempt.upstream_failed(now)
         elif self._error:
             attempt.failed(UnavailableError(self._error), now)
         else:
             elapsed = now - attempt.since
-            attempt.record_response(LoadReport(0, int(elapsed * 1e6), 1), now, self._status_error)
+            load = LoadReport(in_flight=0, service_us=int(elapsed * 1e6))
+            attempt.record_response(load, now, self._status_error)
         attempt.close()
 
 

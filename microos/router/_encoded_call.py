@@ -42,6 +42,8 @@ class EncodedCall(msgspec.Struct, eq=False):
         """Send one request without streams, and return a function that cancels it."""
         call = self.call
         span = call._span
+        # Test for trace headers here, to spare most calls the cost of the property.
+        metadata = call._sent_metadata if span.trace.propagated else call.metadata
         return calls.post(
             attempt.node_id,
             call.endpoint,
@@ -49,10 +51,10 @@ class EncodedCall(msgspec.Struct, eq=False):
             call.deadline,
             done,
             attempt=call.attempt,
-            metadata=call._sent_metadata if span.trace.propagated else call.metadata or None,
+            metadata=metadata or None,
             flags=call._flags,
             span=span.encode_context(call.attempt),
             token=call._token and call._token_for(attempt.node_id),
             gather=True,
-            fail_if_peer_dead=False,
+            fail_if_peer_dead=False,  # The callee may only be busy (see `FailIfPeerDead`).
         )

@@ -29,7 +29,8 @@ from microos.rpc.messages import CLASSES_MAX, ErrorSubclass
 LOCAL_ATTRIBUTES = (LOAD, ORIGIN, CAPTURED, RECEIVED)
 """Attributes that are only meaningful within this process."""
 
-DECLARED, UNDECLARED = b"d", b"u"
+DECLARED = b"d"
+UNDECLARED = b"u"
 """Prefix bytes that indicate whether an attribute was encoded using its type annotation."""
 
 
@@ -50,13 +51,10 @@ def capture(error: MicroosError) -> None:
     """Serialize the class names and attributes of an error and its causes for transmission."""
     for each in filter(is_application_error, _causes(error)):
         kind = type(each)
-        bases = (base for base in kind.__mro__ if issubclass(base, MicroosError))
-        names = [
-            name
-            for base in bases
-            if not is_microos_module(base.__module__)
-            for name in _names(base)
-        ]
+        names = []
+        for base in kind.__mro__:
+            if issubclass(base, MicroosError) and not is_microos_module(base.__module__):
+                names += _names(base)
         fields = {name: _encode(kind, name, value) for name, value in _attributes(each).items()}
         vars(each)[CAPTURED] = ErrorSubclass(names[:CLASSES_MAX], fields)
 
@@ -64,7 +62,11 @@ def capture(error: MicroosError) -> None:
 def _attributes(error: MicroosError) -> dict[str, object]:
     state: Any = object.__getstate__(error)
     # The state is a tuple if the class defines `__slots__`.
-    attributes = {**state[0], **state[1]} if isinstance(state, tuple) else {**state}
+    if isinstance(state, tuple):
+        in_dict, in_slots = state
+        attributes = {**in_dict, **in_slots}
+    else:
+        attributes = {**state}
     # Only send `args` if all of its items are scalars. Non-scalar items are constructor arguments,
     # and encoding them here would bypass their declared types.
     if all(isinstance(argument, str | int | float | None) for argument in error.args):
@@ -97,47 +99,64 @@ def restore(error: MicroosError) -> MicroosError:
 
 
 def _restore(base: MicroosError) -> MicroosError:
+    """Rebuild one received error as the most specific of its classes that exists here."""
     sent: ErrorSubclass | None = vars(base).get(RECEIVED)
     if sent is None:
         return base
-    known = {}
-    # On a name collision, the most recently defined class takes precedence.
-    for kind in _subclasses(type(base)):
-        name, *aliases = _names(kind)
-        known[name] = kind
-        for alias in aliases:
-            known.setdefault(alias, kind)
-    for name in filter(known.__contains__, sent.names):
+    classes = _subclasses_by_name(type(base))
+    for name in sent.names:
+        if name not in classes:
+            continue
         with suppress(Exception):  # A custom `__new__` may require arguments.
-            error = _rebuild(known[name], base, sent.fields)
-            if name == sent.names[0]:
+            error = _rebuild(classes[name], base, sent.fields)
+            # Only a substitute keeps the serialized original, so that it can be forwarded.
+            is_original_class = name == sent.names[0]
+            if is_original_class:
                 del vars(error)[RECEIVED]
             return error
     return base
 
 
+def _subclasses_by_name(base: type[MicroosError]) -> dict[str, type[MicroosError]]:
+    classes = {}
+    # On a name collision, the most recently defined class takes precedence.
+    for kind in _subclasses(base):
+        name, *aliases = _names(kind)
+        classes[name] = kind
+        for alias in aliases:
+            classes.setdefault(alias, kind)
+    return classes
+
+
 def _rebuild(
     kind: type[MicroosError], base: MicroosError, fields: dict[str, bytes]
 ) -> MicroosError:
+    """Return a copy of `base` with the class `kind` and the attributes that `_encode` produced."""
     error = kind.__new__(kind)
     # Bypass `__setattr__`, because the class may be a frozen dataclass.
     vars(error).update(vars(base))
     object.__setattr__(error, "args", base.args)
+    # Filter the names again, so that a peer can't overwrite methods or special attributes.
     for name in filter(_is_field, fields):
-        form, data = fields[name][:1], fields[name][1:]
         try:
-            value = (_codec(kind, name) if form == DECLARED else UNTYPED).decode(data)
+            value = _decode(kind, name, fields[name])
             if name == "facts":
                 error.facts.update(value)
             else:
                 object.__setattr__(error, name, value)
         except Exception:
+            # The caller needs the error more than the attribute, so only leave a note.
             if name not in ("args", "facts", "reason"):  # These were also sent as strings.
                 vars(error).setdefault("__notes__", []).append(
                     f"exception attribute {name!r} was not transmitted because it is too large, "
                     "is not serializable, or has a different type on the remote node"
                 )
     return error
+
+
+def _decode(kind: type[MicroosError], name: str, field: bytes) -> Any:
+    codec = _codec(kind, name) if field.startswith(DECLARED) else UNTYPED
+    return codec.decode(field[1:])
 
 
 def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
@@ -169,7 +188,9 @@ def _codec(kind: type[MicroosError], name: str) -> Codec[Any]:
     for base in kind.__mro__:
         if is_microos_module(base.__module__):
             continue
-        for owner, key in ((base, name), (vars(base).get("__init__"), name.lstrip("_"))):
+        constructor = vars(base).get("__init__")
+        parameter = name.lstrip("_")  # As in `self._user = user`.
+        for owner, key in ((base, name), (constructor, parameter)):
             with suppress(Exception):  # The annotation may be unresolvable or unsupported.
                 if owner is not None and key in get_annotations(owner):
                     return codec_of(get_type_hints(owner, include_extras=True)[key], name)

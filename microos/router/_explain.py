@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from enum import IntEnum, auto
 from typing import NamedTuple
 
 import msgspec
@@ -10,9 +12,31 @@ from microos._base.types import is_in_region
 from microos.discovery._instance import Instance
 from microos.router._breaker import NO_PENALTIES, CircuitState
 from microos.router._pick import SLOW_THRESHOLD, Candidate
-from microos.router._state import RoutedEndpoint
+from microos.router._state import RoutedEndpoint, RoutedService
 
 LOCAL_PREFERRED = "the instance in the caller's own process is preferred while it is no busier"
+
+
+class Demotion(IntEnum):
+    """The reasons for deprioritizing an instance, most severe first."""
+
+    LACKS_ENDPOINT = auto()
+    CIRCUIT_OPEN = auto()
+    UNREACHABLE = auto()
+    CRITICAL = auto()
+    GOSSIP_SUSPECT = auto()
+    REPORTED = auto()
+    AVOIDED = auto()
+    SMALL_SHARE = auto()
+    REMOTE = auto()
+    WARNING = auto()
+    NOT_ANNOUNCED = auto()
+    NOT_LOCAL = auto()
+    NONE = auto()
+
+
+Demotions = Iterator[tuple[Demotion, str]]
+"""The demotions that apply to an instance, each with its explanation."""
 
 
 class RankedInstance(msgspec.Struct, frozen=True):
@@ -55,15 +79,19 @@ def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
     circuits = endpoint.circuits
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
     passed_over = _passed_over_for_local(endpoint, now)
-    entries = []
+    rows = []
+    sort_keys = {}
     for candidate in service.balancer.candidates:
         instance = service.instances[candidate.node_id]
         score = service.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
-        demotions = _demotion_reasons(endpoint, candidate, instance, now)
-        demotions.append(LOCAL_PREFERRED if candidate in passed_over else "")
-        # Sort by the most severe reason for deprioritizing the instance, then by load.
-        order = next((n for n, text in enumerate(demotions) if text), len(demotions))
-        reasons = [text for text in demotions if text]
+        demotions = dict(_endpoint_demotions(endpoint, candidate, now))
+        demotions.update(_health_demotions(service, candidate, instance, now))
+        demotions.update(_placement_demotions(service, instance))
+        if candidate in passed_over:
+            demotions[Demotion.NOT_LOCAL] = LOCAL_PREFERRED
+
+        reasons = [demotions[each] for each in sorted(demotions)]
+        # These two aren't demotions, because the score already accounts for them.
         if candidate.node_id in penalties:
             reasons.append("recovered; traffic is ramping up")
         slowness = candidate.current_slowness(now)
@@ -72,8 +100,12 @@ def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
         ranked = RankedInstance(
             instance.name, instance.version, instance.zone, round(score, 3), tuple(reasons)
         )
-        entries.append((-order, score, candidate.node_id, RankedCandidate(candidate, ranked)))
-    return [row for *_, row in sorted(entries, key=lambda each: each[:3])]
+        rows.append(RankedCandidate(candidate, ranked))
+
+        # The milder an instance's worst demotion, the better its rank. Load breaks ties.
+        worst = min(demotions, default=Demotion.NONE)
+        sort_keys[candidate] = (-worst, score, candidate.node_id)
+    return sorted(rows, key=lambda row: sort_keys[row.candidate])
 
 
 def _passed_over_for_local(endpoint: RoutedEndpoint, now: float) -> list[Candidate]:
@@ -83,7 +115,8 @@ def _passed_over_for_local(endpoint: RoutedEndpoint, now: float) -> list[Candida
     if local is None:
         return []
     rivals = list(endpoint.candidates)
-    if (split := service.matching_split({})) is not None:
+    split = service.matching_split({})
+    if split is not None:
         # The local instance only competes for its own share of the split.
         rule = split.rule(service.instances[local.node_id])
         rivals = [each for each in rivals if split.rule(service.instances[each.node_id]) == rule]
@@ -92,50 +125,57 @@ def _passed_over_for_local(endpoint: RoutedEndpoint, now: float) -> list[Candida
     return [each for each in rivals if each is not local]
 
 
-def _demotion_reasons(
-    endpoint: RoutedEndpoint, candidate: Candidate, instance: Instance, now: float
-) -> list[str]:
-    """Return the reasons for deprioritizing an instance, most severe first.
+def _endpoint_demotions(endpoint: RoutedEndpoint, candidate: Candidate, now: float) -> Demotions:
+    """Yield the demotions that only apply to this endpoint of an instance."""
+    if candidate not in endpoint.candidates:
+        yield Demotion.LACKS_ENDPOINT, "does not serve this endpoint"
 
-    The list contains one entry per possible reason. Reasons that don't apply are represented by
-    empty strings.
-    """
-    service = endpoint.service
-    circuit = (
-        endpoint.circuits.circuit_for(candidate.node_id) if endpoint.circuits is not None else None
-    )
-    is_open = circuit is not None and circuit.state != CircuitState.CLOSED
-    wait = 0.0 if circuit is None else max(0.0, circuit.until - now)
-    avoided_for = (
-        candidate.suspect_until - now if service.balancer.is_suspect(candidate, now) else 0.0
-    )
-    split = service.matching_split({})
-    rule = "" if split is None else split.rule(instance)
-    share = 1.0 if split is None else split.share(rule)
-    subject = f"label {rule}" if "=" in rule else "this version"
-    scope = ""
-    if service.near is not None and not is_in_region(instance.zone, service.zone):
-        scope = "region"
-    elif service.near is not None and service.near.zone and instance.zone != service.zone:
-        scope = "zone"
-    is_reported = candidate.node_id in service.failing
-    # Unreachable instances also report critical health.
-    is_unreachable = instance.state == "unreachable"
-    function = endpoint.name.rpartition(".")[2]
+    if endpoint.circuits is not None:
+        circuit = endpoint.circuits.circuit_for(candidate.node_id)
+        if circuit is not None and circuit.state != CircuitState.CLOSED:
+            wait = max(0.0, circuit.until - now)
+            yield Demotion.CIRCUIT_OPEN, f"circuit open; next trial call in {wait:.1f} s"
+
     # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
-    is_announced = function == "*" or any(
-        function in i.endpoints for i in service.instances.values()
-    )
-    return [
-        "" if candidate in endpoint.candidates else "does not serve this endpoint",
-        f"circuit open; next trial call in {wait:.1f} s" if is_open else "",
-        "unreachable from this node" if is_unreachable else "",
-        "failing a health check" if instance.health == "critical" and not is_unreachable else "",
-        "node suspected by gossip" if instance.state == "suspect" else "",
-        "reported as failing by several other nodes" if is_reported else "",
-        f"failed, slow or draining; avoided for {avoided_for:.1f} s" if avoided_for else "",
-        f"{subject} receives {100 * share:g}% of traffic" if share < 0.5 else "",
-        f"in another {scope}" if scope else "",
-        "health check warning; traffic halved" if instance.health == "warning" else "",
-        "" if is_announced else "no instance advertises this endpoint; check the endpoint name",
-    ]
+    function = endpoint.name.rpartition(".")[2]
+    instances = endpoint.service.instances.values()
+    if function != "*" and not any(function in each.endpoints for each in instances):
+        advice = "no instance advertises this endpoint; check the endpoint name"
+        yield Demotion.NOT_ANNOUNCED, advice
+
+
+def _health_demotions(
+    service: RoutedService, candidate: Candidate, instance: Instance, now: float
+) -> Demotions:
+    """Yield the demotions that result from health checks, gossip and failed calls."""
+    # Unreachable instances also report critical health.
+    if instance.state == "unreachable":
+        yield Demotion.UNREACHABLE, "unreachable from this node"
+    elif instance.health == "critical":
+        yield Demotion.CRITICAL, "failing a health check"
+    if instance.health == "warning":
+        yield Demotion.WARNING, "health check warning; traffic halved"
+    if instance.state == "suspect":
+        yield Demotion.GOSSIP_SUSPECT, "node suspected by gossip"
+    if candidate.node_id in service.failing:
+        yield Demotion.REPORTED, "reported as failing by several other nodes"
+    if service.balancer.is_suspect(candidate, now):
+        remaining = candidate.suspect_until - now
+        yield Demotion.AVOIDED, f"failed, slow or draining; avoided for {remaining:.1f} s"
+
+
+def _placement_demotions(service: RoutedService, instance: Instance) -> Demotions:
+    """Yield the demotions that result from traffic splits and zone-aware routing."""
+    split = service.matching_split({})
+    if split is not None:
+        rule = split.rule(instance)
+        share = split.share(rule)
+        if share < 0.5:
+            subject = f"label {rule}" if "=" in rule else "this version"
+            yield Demotion.SMALL_SHARE, f"{subject} receives {100 * share:g}% of traffic"
+
+    if service.near is not None:
+        if not is_in_region(instance.zone, service.zone):
+            yield Demotion.REMOTE, "in another region"
+        elif service.near.zone and instance.zone != service.zone:
+            yield Demotion.REMOTE, "in another zone"

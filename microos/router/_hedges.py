@@ -68,28 +68,33 @@ class HedgedRequest:
         call = self._call
         retry_state = self._retry_state
         endpoint = self._request.encoded.endpoint
-        first = self._request.attempt
         if self._waiter.is_settled:
-            return
+            return  # The outcome has arrived, but the waiting task hasn't run yet.
+
+        unanswered = (self._request.attempt, *self._in_flight)
         tried = dict(retry_state.nodes)
-        for attempt in (first, *self._in_flight):
-            tried[attempt.node_id] = False
+        for attempt in unanswered:
+            tried[attempt.node_id] = False  # It hasn't responded.
         try:
             candidate = endpoint.choose(
                 now, call.key, call._only, tried=tried, declined=retry_state.declined
             )
         except MicroosError:
             return  # All circuit breakers are open.
+        # `choose` falls back to an instance that has been tried, which is of no use for a hedge.
         if candidate is None or candidate.node_id in tried:
             return
-        is_last_resort = all(attempt.is_orphaned for attempt in (first, *self._in_flight))
+        is_last_resort = all(attempt.is_orphaned for attempt in unanswered)
         if endpoint.service.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
             return  # Unhealthy instances are only used as a last resort.
         if not retry_state.hedge(now, endpoint.service.budget):
             return
+
         endpoint.retries += 1
         call.attempt += 1
-        hedge = self.newest = endpoint.begin(candidate, now)
+        hedge = endpoint.begin(candidate, now)
+        self.newest = hedge
+        # Register the hedge before posting it, because `post` may call `_ended` right away.
         self._in_flight[hedge] = call.attempt, do_nothing
         cancel = self._request.encoded.post(self._calls, hedge, partial(self._ended, hedge))
         if hedge in self._in_flight:  # Otherwise `_ended` has already been called.
@@ -101,7 +106,8 @@ class HedgedRequest:
         now = self._scheduler.now()
         request = self._request
         with shared_state.lock:
-            if not self._waiter.is_settled and not self._defers_to_others(hedge, outcome):
+            decides_call = not (self._waiter.is_settled or self._defers_to_others(hedge, outcome))
+            if decides_call:
                 self._call.instance = hedge.instance
                 self._waiter.settle(outcome)
                 request.cancel()
@@ -112,7 +118,8 @@ class HedgedRequest:
                 hedge.failed(outcome, now)
             else:
                 hedge.record_response(outcome.load, now)
-        self._close(hedge, number, outcome if isinstance(outcome, MicroosError) else "")
+        error = outcome if isinstance(outcome, MicroosError) else ""
+        self._close(hedge, number, error)
 
     def _close(self, hedge: RoutedAttempt, number: int, error: MicroosError | str) -> None:
         hedge.close()
@@ -120,10 +127,13 @@ class HedgedRequest:
         span.record_attempt(number, hedge.instance.name, self._scheduler.now() - hedge.since, error)
 
     def _defers_to_others(self, attempt: RoutedAttempt, outcome: Outcome) -> bool:
-        """Return whether to ignore a failure because a concurrent request may still succeed."""
+        """Return whether to ignore a failure because a concurrent request may still succeed.
+
+        If so, the failure is added to the call's history, which its final error has to reflect.
+        """
         retry_state = self._retry_state
-        others = self._is_request_in_flight or self._in_flight
-        if not others or not isinstance(outcome, MicroosError):
+        has_others = self._is_request_in_flight or bool(self._in_flight)
+        if not has_others or not isinstance(outcome, MicroosError):
             return False
         if not (never_started(outcome) or retry_state.is_retryable(outcome)):
             return False
@@ -146,6 +156,7 @@ class HedgedRequest:
             attempt.failed(error, now)
         span = self._call._span
         span.record_attempt(self._number, attempt.instance.name, now - attempt.since, error)
+        # The request's error has used up the waiter, so the hedges need a new one to settle.
         self._waiter = self._scheduler.waiter()
         return await self._waiter.wait(do_nothing)
 

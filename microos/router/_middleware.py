@@ -26,6 +26,7 @@ unwrapped, so there is no overhead.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -162,13 +163,14 @@ class OutgoingCall(msgspec.Struct, eq=False):
     @property
     def _sent_metadata(self) -> Mapping[str, str] | None:
         """The metadata to send, including any propagated third-party trace headers."""
-        metadata, propagated = self.metadata, self._span.trace.propagated
+        metadata = self.metadata
+        propagated = self._span.trace.propagated
         if propagated:
-            left = limits.RPC_METADATA_MAX - limits.TRACE_HEADERS_MAX - limits.KIB
-            own = sum(
-                len(text.encode(errors="replace")) for pair in metadata.items() for text in pair
-            )
-            if own <= left and len(metadata) <= limits.RPC_METADATA_PAIRS - len(propagated):
+            # Exceeding a limit would fail the call, so leave the headers out unless they fit.
+            size_max = limits.RPC_METADATA_MAX - limits.TRACE_HEADERS_MAX - limits.KIB
+            size = sum(len(text.encode(errors="replace")) for text in chain(*metadata.items()))
+            pairs = len(metadata) + len(propagated)
+            if size <= size_max and pairs <= limits.RPC_METADATA_PAIRS:
                 return {**propagated, **metadata}
         return metadata or None
 
@@ -214,7 +216,7 @@ def middleware(*kinds: str) -> Callable[[F], F]:
 def filter_middleware(kind: str, middlewares: Iterable[F]) -> tuple[F, ...]:
     """Return the middleware of the given kind, in order."""
     assert kind in KINDS
-    return tuple(m for m in middlewares if kind in getattr(m, "kinds", KINDS))
+    return tuple(each for each in middlewares if kind in getattr(each, "kinds", KINDS))
 
 
 def compose(

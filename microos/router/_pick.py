@@ -127,8 +127,18 @@ class Candidate:
     """This caller's load-balancing state for one instance."""
 
     __slots__ = (
-        *("node_id", "is_gossip_suspect", "queue", "cap", "reported_at", "slowness", "slowness_at"),
-        *("calls", "last_queue", "oldest_at", "suspect_until", "suspicions"),
+        "calls",
+        "cap",
+        "is_gossip_suspect",
+        "last_queue",
+        "node_id",
+        "oldest_at",
+        "queue",
+        "reported_at",
+        "slowness",
+        "slowness_at",
+        "suspect_until",
+        "suspicions",
     )
 
     def __init__(self, node: str) -> None:
@@ -279,13 +289,14 @@ class LoadBalancer:
         if load is None:
             return
         self.record_load(candidate, load, now)
-        service = load.service_us * 1e-6
-        if service <= 0.0 or service > SERVICE_MAX:
-            service = min(max(service, 1e-6), SERVICE_MAX)
-        mean = averages.service_time or service
-        mean = averages.service_time = mean + SMOOTHING_MEAN * (service - mean)
+        service_time = load.service_us * 1e-6
+        if service_time <= 0.0 or service_time > SERVICE_MAX:
+            service_time = min(max(service_time, 1e-6), SERVICE_MAX)
+        mean = averages.service_time or service_time  # The first sample starts the average.
+        mean += SMOOTHING_MEAN * (service_time - mean)
+        averages.service_time = mean
         slowness = candidate.current_slowness(now)
-        candidate.slowness = slowness + SMOOTHING * (service / mean - slowness)
+        candidate.slowness = slowness + SMOOTHING * (service_time / mean - slowness)
         candidate.slowness_at = now
         self._has_service_times = True
 
@@ -307,6 +318,7 @@ class LoadBalancer:
         if load.flags & DRAINING:
             self.mark_draining(candidate, now)
         if self._uses_shortlist and self._by_node.get(candidate.node_id) is candidate:
+            # Move the candidate to the end, where `_shortlist` looks for the newest reports.
             del self._by_node[candidate.node_id]
             self._by_node[candidate.node_id] = candidate
 
@@ -366,6 +378,7 @@ class LoadBalancer:
         local = self.local
         if local is None or local.is_gossip_suspect or self.is_suspect(local, now):
             return False
+        # Slowness only decays toward 1, so the stored value rules out most cases cheaply.
         if local.slowness >= SLOW_THRESHOLD:
             slowness = local.current_slowness(now)
             delay = (slowness - 1.0) * averages.service_time
@@ -374,7 +387,7 @@ class LoadBalancer:
         # Another instance is less busy if its load is at most this.
         threshold = (local.known_load(now) - 1.0) / IN_FLIGHT_RATIO
         if threshold < 0.0:
-            return True
+            return True  # Not even an idle instance would qualify.
         for other in candidates:
             is_avoided = other.is_gossip_suspect or now < other.suspect_until
             if not is_avoided and other.known_load(now) <= threshold:
@@ -396,48 +409,64 @@ class LoadBalancer:
             return self._fewest_in_flight(candidates, now, penalties)
         if len(candidates) > CANDIDATES_MAX:
             candidates = self._shortlist(candidates)
-        share = max(1.0, self.callers / 2)
-        mean = self._queue_mean
+        calls_weight = max(1.0, self.callers / 2)
+        mean_queue = self._queue_mean
         random = self._random.random
         exp = math.exp
-        best, least, lowest = candidates[0], math.inf, 4
-        for c in candidates:
-            weight = exp((c.reported_at - now) / QUEUE_AGE)
-            queue = mean + weight * (c.queue - mean) + len(c.calls) * share
-            score = 1.0 + (c.slowness - 1.0) * exp((c.slowness_at - now) / SLOWNESS_AGE)
-            above = queue - c.cap + 1.0
-            if above > 0.0:
-                score *= (1.0 + above / c.cap) ** 2
+
+        best = candidates[0]
+        best_score = math.inf
+        best_tier = 4  # Worse than any candidate's.
+        for each in candidates:
+            # This is the formula in the module docstring. It repeats `score` instead of calling
+            # it, because it runs for every candidate of every call.
+            freshness = exp((each.reported_at - now) / QUEUE_AGE)
+            queue = mean_queue + freshness * (each.queue - mean_queue)
+            queue += len(each.calls) * calls_weight
+            score = 1.0 + (each.slowness - 1.0) * exp((each.slowness_at - now) / SLOWNESS_AGE)
+            excess = queue - each.cap + 1.0
+            if excess > 0.0:
+                score *= (1.0 + excess / each.cap) ** 2
             if penalties:
-                score *= penalties.get(c.node_id, 1.0)
+                score *= penalties.get(each.node_id, 1.0)
             score *= 1.0 + NOISE * random()
-            if now - c.oldest_at > LATE_MIN:
-                self._suspect_if_late(c, now)
-            # Rank suspected instances separately instead of penalizing their scores, because a long
-            # queue on a healthy instance could outweigh any fixed penalty.
-            rank = (now < c.suspect_until) + 2 * c.is_gossip_suspect
-            if rank < lowest or (rank == lowest and score < least):
-                best, least, lowest = c, score, rank
+
+            if now - each.oldest_at > LATE_MIN:
+                self._suspect_if_late(each, now)
+            # Suspected instances go into a worse tier instead of having their scores penalized,
+            # because a long queue on a healthy instance could outweigh any fixed penalty.
+            # Gossip's suspicion weighs more than our own.
+            tier = 2 if each.is_gossip_suspect else 0
+            if now < each.suspect_until:
+                tier += 1
+            if tier < best_tier or (tier == best_tier and score < best_score):
+                best = each
+                best_score = score
+                best_tier = tier
         return best
 
     def score(self, candidate: Candidate, now: float) -> float:
         """Return a candidate's `least_load` score, without noise or penalties."""
-        weight = math.exp((candidate.reported_at - now) / QUEUE_AGE)
-        queue = self._queue_mean + weight * (candidate.queue - self._queue_mean)
+        freshness = math.exp((candidate.reported_at - now) / QUEUE_AGE)
+        queue = self._queue_mean + freshness * (candidate.queue - self._queue_mean)
         queue += candidate.in_flight * max(1.0, self.callers / 2)
-        above = max(0.0, queue - candidate.cap + 1.0)
-        return candidate.current_slowness(now) * (1.0 + above / candidate.cap) ** 2
+        excess = max(0.0, queue - candidate.cap + 1.0)
+        return candidate.current_slowness(now) * (1.0 + excess / candidate.cap) ** 2
 
     def _fewest_in_flight(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
     ) -> Candidate:
         """Pick the candidate with the fewest calls in flight, preferring non-suspect ones."""
-        best, least = candidates[0], (True, True, math.inf, 1.0)
-        for c in candidates:
-            in_flight = (len(c.calls) + 1) * penalties.get(c.node_id, 1.0)
-            score = (c.is_gossip_suspect, self.is_suspect(c, now), in_flight, self._random.random())
-            if score < least:
-                best, least = c, score
+        best = candidates[0]
+        best_rank = (True, True, math.inf, 1.0)  # Worse than any candidate's.
+        for each in candidates:
+            # Count the new call too, or a penalty would have no effect on an idle instance.
+            in_flight = (len(each.calls) + 1) * penalties.get(each.node_id, 1.0)
+            is_suspect = self.is_suspect(each, now)
+            rank = (each.is_gossip_suspect, is_suspect, in_flight, self._random.random())
+            if rank < best_rank:
+                best = each
+                best_rank = rank
         return best
 
     def _shortlist(self, candidates: Sequence[Candidate]) -> Sequence[Candidate]:
@@ -448,7 +477,7 @@ class LoadBalancer:
         recent = reversed(self._by_node.values())
         if candidates is not self.candidates:
             among = {candidate.node_id: None for candidate in candidates}
-            recent = (c for c in recent if c.node_id in among)
+            recent = (each for each in recent if each.node_id in among)
         explored = (self._random.choice(candidates) for _ in range(SHORTLIST_RANDOM))
         return [*islice(recent, SHORTLIST_RECENT), *explored]
 
@@ -461,8 +490,8 @@ class LoadBalancer:
         are filtered out.
         """
         among = self._preferred(candidates, now)
-        after = [c for c in among if c.node_id > self._last_node] or among
-        best = min(after, key=lambda c: c.node_id)
+        later = [each for each in among if each.node_id > self._last_node]
+        best = min(later or among, key=lambda each: each.node_id)
         self._last_node = best.node_id
         return best
 
@@ -486,9 +515,12 @@ class LoadBalancer:
             0.5 µs per candidate.
         """
         among = self._preferred(candidates, now)
-        bound = max(IN_FLIGHT_MIN, IN_FLIGHT_RATIO * sum(c.in_flight for c in among) / len(among))
-        free = [c for c in among if c.in_flight <= bound]
-        return max(free, key=lambda c: u64(f"{key}{c.node_id}".encode()))
+        bound = max(
+            IN_FLIGHT_MIN, IN_FLIGHT_RATIO * sum(each.in_flight for each in among) / len(among)
+        )
+        # The bound is at least the mean, so this is never empty.
+        free = [each for each in among if each.in_flight <= bound]
+        return max(free, key=lambda each: u64(f"{key}{each.node_id}".encode()))
 
     def _preferred(self, candidates: Sequence[Candidate], now: float) -> Sequence[Candidate]:
         """Return the candidates that aren't suspect.
@@ -496,12 +528,13 @@ class LoadBalancer:
         If every candidate is suspect, fall back to the candidates that gossip considers alive or,
         failing that, to all candidates.
         """
-        alive = [c for c in candidates if not c.is_gossip_suspect]
-        return [c for c in alive if not self.is_suspect(c, now)] or alive or candidates
+        alive = [each for each in candidates if not each.is_gossip_suspect]
+        unsuspected = [each for each in alive if not self.is_suspect(each, now)]
+        return unsuspected or alive or candidates
 
     def check(self) -> None:
         """Assert all invariants."""
-        assert {c.node_id for c in self.candidates} == self._by_node.keys()
+        assert {each.node_id for each in self.candidates} == self._by_node.keys()
         assert self.callers >= 1
         assert 0.0 <= self._queue_mean <= QUEUE_MAX
         for candidate in self.candidates:

@@ -18,14 +18,19 @@ WINDOW_MAX = 3600.0
 
 def _check(field: str, expected: str, value: float, is_valid: Callable[[float], bool]) -> None:
     """Raise ValueError unless `value` is a number that satisfies `is_valid`. NaN is rejected."""
-    number = isinstance(value, int | float) and not isinstance(value, bool)
-    if not number or not is_valid(value):
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    if not is_number or not is_valid(value):
         raise ValueError(f"{field} must be {expected}, got {value!r}")
 
 
 def _check_count(field: str, minimum: int, maximum: int, value: int) -> None:
     expected = f"an integer from {minimum} to {maximum}"
     _check(field, expected, value, lambda n: isinstance(n, int) and minimum <= n <= maximum)
+
+
+def _check_positive(field: str, maximum: float, value: float, unit: str = "") -> None:
+    expected = f"greater than 0 and at most {maximum:g}{unit}"
+    _check(field, expected, value, lambda n: 0.0 < n <= maximum)
 
 
 class LeastLoad(msgspec.Struct, frozen=True):
@@ -137,14 +142,9 @@ class Breaker(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         maximum = 1_000_000
-        ratio, window, cooldown = self.failure_ratio, self.window, self.cooldown
-        _check(
-            "Breaker.failure_ratio", "greater than 0 and at most 1", ratio, lambda n: 0.0 < n <= 1.0
-        )
-        expected = f"greater than 0 and at most {WINDOW_MAX:g} seconds"
-        _check("Breaker.window", expected, window, lambda n: 0.0 < n <= WINDOW_MAX)
-        expected = f"greater than 0 and at most {COOLDOWN_MAX:g} seconds"
-        _check("Breaker.cooldown", expected, cooldown, lambda n: 0.0 < n <= COOLDOWN_MAX)
+        _check_positive("Breaker.failure_ratio", 1.0, self.failure_ratio)
+        _check_positive("Breaker.window", WINDOW_MAX, self.window, unit=" seconds")
+        _check_positive("Breaker.cooldown", COOLDOWN_MAX, self.cooldown, unit=" seconds")
         _check_count("Breaker.minimum", 1, maximum, self.minimum)
         _check_count("Breaker.consecutive", 1, maximum, self.consecutive)
         _check_count("Breaker.trial_calls", 1, maximum, self.trial_calls)

@@ -74,18 +74,18 @@ class FailureReports:
         if not self._others:
             return {}
         hashes = {node: _hash(service, node) for node in nodes}
-        return {
-            node: None
-            for node, hash in hashes.items()
-            if hash in self._others and hash not in self._announced
-        }
+        return {node: None for node, hash in hashes.items() if self._is_left_to_others(hash)}
+
+    def _is_left_to_others(self, hash: int) -> bool:
+        """Return whether enough peers report an instance, and we aren't among its reporters."""
+        return hash in self._others and hash not in self._announced
 
     # Reports from this node.
 
     def add(self, service: str, candidate: Candidate) -> None:
         """Report a repeatedly failing instance, unless enough peers have already reported it."""
         hash = _hash(service, candidate.node_id)
-        if hash in self._others and hash not in self._announced:
+        if self._is_left_to_others(hash):
             return
         now = self._clock.now()
         self._own[hash] = candidate, now + REPORT_TTL
@@ -100,13 +100,10 @@ class FailureReports:
         """Gossip the current reports, and schedule the next update if any remain."""
         self._is_scheduled = False
         now = self._clock.now()
-        self._own = {
-            hash: (candidate, until)
-            for hash, (candidate, until) in self._own.items()
-            if candidate.suspicions
-            and now < until
-            and (hash in self._announced or hash not in self._others)
-        }
+        for hash, (candidate, expires_at) in list(self._own.items()):
+            has_recovered = candidate.suspicions == 0
+            if has_recovered or now >= expires_at or self._is_left_to_others(hash):
+                del self._own[hash]
         self._announced = dict.fromkeys(self._own)
         self._kernel.members.health.set_failing(sorted(self._own))
         if self._own:

@@ -107,14 +107,16 @@ class RetryState:
         if now >= self._deadline or not self.is_retryable(error):
             return None
         if has_declined(error):
-            return 0.0
+            return 0.0  # This costs neither an attempt nor any of the budget.
         if 1 + self.retries >= self._retry.attempts:
             return None
         min_delay = _retry_after(root_cause(error))
-        if not min_delay >= 0.0:
+        if not min_delay >= 0.0:  # The delay is negative or NaN.
             return None
-        delay = RETRY_BACKOFF.jittered_delay(self.retries, random)
-        wait = min_delay if self.retries == 0 and has_untried else max(min_delay, delay)
+        backoff = RETRY_BACKOFF.jittered_delay(self.retries, random)
+        skips_backoff = self.retries == 0 and has_untried
+        wait = min_delay if skips_backoff else max(min_delay, backoff)
+        # Check the deadline first, so that a retry that can't happen isn't charged to the budget.
         if now + wait >= self._deadline or not budget.take(now, self._retry.budget):
             return None
         self.retries += 1
@@ -123,7 +125,7 @@ class RetryState:
     def is_retryable(self, error: MicroosError) -> bool:
         """Return whether retrying after this error is both safe and useful."""
         if any(cause.facts.get("retried") for cause in _causes(error)):
-            return False
+            return False  # Retrying at every level of nested calls would multiply the load.
         if never_started(error):
             return True
         cause = root_cause(error)
@@ -139,6 +141,7 @@ class RetryState:
         Args:
             error: The error from the last attempt, or from picking another instance.
         """
+        # The call mustn't claim that no handler started if an earlier attempt may have run one.
         uncertain = self._uncertain
         if uncertain is not None and never_started(error):
             last = error
@@ -151,7 +154,7 @@ class RetryState:
         elif self._handler_failure is not None and never_started(error):
             error = self._handler_failure
         if self.retries:
-            error.facts["retried"] = True
+            error.facts["retried"] = True  # This stops upstream callers (see `is_retryable`).
         return error
 
     def check(self) -> None:

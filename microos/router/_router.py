@@ -18,6 +18,7 @@ from microos.router._choice import SelectedInstance
 from microos.router._explain import RankedInstance, rank
 from microos.router._policy import Policy
 from microos.router._routing import Routing
+from microos.router._state import RoutedEndpoint
 from microos.router._statistics import RouterStatistics
 
 
@@ -59,7 +60,8 @@ class Router(Handle):
             LimitError: If the maximum number of policies has been reached.
         """
         service, _, function = pattern.rpartition(".")
-        if not (pattern == "*" or (service and function)) or "*" in service:
+        is_complete = pattern == "*" or bool(service and function)
+        if not is_complete or "*" in service:
             raise ValueError(
                 f"{pattern!r} is not a valid endpoint pattern; use SERVICE.FUNCTION, SERVICE.* or *"
             )
@@ -104,26 +106,20 @@ class Router(Handle):
             ...     print(f"{instance.url}/invoices")
             http://127.0.0.1:8080/invoices
         """
-        endpoint, now = self._routing.endpoint(f"{service}.*"), self._clock.now()
+        endpoint = self._routing.endpoint(f"{service}.*")
+        now = self._clock.now()
         with shared_state.lock:
-            earlier = () if after is None else (*after._earlier, after)
+            earlier: tuple[SelectedInstance, ...] = ()
             if after is None:
                 endpoint.service.budget.record_call(now)
             else:
-                retry = endpoint.policy.retry
-                if (
-                    retry is None
-                    or len(earlier) >= retry.attempts
-                    or not endpoint.service.budget.take(now, retry.budget)
-                ):
-                    raise UnavailableError(
-                        f"the request to {service!r} was not retried: the retry limit or retry "
-                        "budget is exhausted; increase the limits with Policy(retry=...)",
-                        reason="retries",
-                    )
-                endpoint.retries += 1
+                earlier = (*after._earlier, after)
+                _charge_retry(endpoint, len(earlier), now)
+            # Treat every instance that has failed as one that didn't respond.
             tried = {choice.instance.node: False for choice in earlier}
-            only = endpoint.service.select(None, key, {}, self._routing.random)
+            only = endpoint.service.select(
+                only=None, key=key, metadata={}, random=self._routing.random
+            )
             best = endpoint.choose(now, key, only, tried=tried)
             assert best is not None  # None is only returned if `declined` is non-empty.
             return SelectedInstance(endpoint, best, self._clock, earlier)
@@ -139,10 +135,23 @@ class Router(Handle):
         Raises:
             ValueError: If the name lacks a service or function part.
         """
-        found = self._routing.endpoint(endpoint)
+        routed = self._routing.endpoint(endpoint)
         with shared_state.lock:
-            return tuple(row.ranked for row in rank(found, self._clock.now()))
+            return tuple(row.ranked for row in rank(routed, self._clock.now()))
 
     def statistics(self) -> RouterStatistics:
         """Return statistics for the endpoints that this node has called, and their instances."""
         return self._routing.statistics()
+
+
+def _charge_retry(endpoint: RoutedEndpoint, attempts: int, now: float) -> None:
+    """Count a retry after `attempts` failures, or raise `UnavailableError` if none is allowed."""
+    retry = endpoint.policy.retry
+    service = endpoint.service
+    if retry is None or attempts >= retry.attempts or not service.budget.take(now, retry.budget):
+        raise UnavailableError(
+            f"the request to {service.name!r} was not retried: the retry limit or retry "
+            "budget is exhausted; increase the limits with Policy(retry=...)",
+            reason="retries",
+        )
+    endpoint.retries += 1

@@ -40,7 +40,8 @@ from microos.gossip.members import MemberState
 from microos.router._routing import Routing
 from microos.router._split import SplitOutcomes
 
-DOCUMENT, NAMESPACE = "routes", "microos"
+DOCUMENT = "routes"
+NAMESPACE = "microos"
 
 OUTCOMES_ENDPOINT = "microos.outcomes"
 """The internal endpoint on which every node serves `Routing.split_outcomes()`."""
@@ -124,10 +125,8 @@ class Routes(Handle):
                 "SERVICE@KEY=VALUE,KEY=VALUE"
             )
         new_shares = {version: float(share) for version, share in shares.items()}
-        if (
-            not all(0.0 <= share <= 1.0 for share in new_shares.values())
-            or sum(new_shares.values()) > 1.000001
-        ):
+        are_fractions = all(0.0 <= share <= 1.0 for share in new_shares.values())
+        if not are_fractions or sum(new_shares.values()) > 1.000001:  # Allow for rounding errors.
             raise ValueError(
                 f"traffic shares for {service!r} must each be between 0 and 1 and sum to at most "
                 f"1, got {new_shares}"
@@ -146,15 +145,21 @@ class Routes(Handle):
             while True:
                 wait = ANALYSIS_INTERVAL if self.all() else inf
                 with self._clock.timeout_at(self._clock.now() + wait):
-                    self._routing.set_splits(_parse_splits((await anext(states)).value))
+                    state = await anext(states)
+                    self._routing.set_splits(_parse_splits(state.value))
                     continue
+                # The splits haven't changed for a whole interval.
                 if self._runs_canary_analysis():
                     await self._compare()
 
     def _runs_canary_analysis(self) -> bool:
         """Return whether this node is responsible for canary analysis."""
         members = self._kernel.members.all()
-        alive = [m.node_id for m in members if m.state is MemberState.ALIVE and not m.is_client]
+        alive = [
+            each.node_id
+            for each in members
+            if each.state is MemberState.ALIVE and not each.is_client
+        ]
         return min(alive, default="") == self._kernel.node_id
 
     async def _serve_outcomes(self, call: IncomingCall) -> bytes:
@@ -170,10 +175,11 @@ class Routes(Handle):
             RESPONSE_TIMEOUT,
         )
         for service, shares in self.all().items():
-            seen = [response.get(service, {}) for response in responses.values()]
-            for version in [version for version, share in shares.items() if share]:
-                tried = _sum(each[version] for each in seen if version in each)
-                others = _sum(o for each in seen for name, o in each.items() if name != version)
+            per_node = [response.get(service, {}) for response in responses.values()]
+            for version, share in shares.items():
+                if not share:
+                    continue  # There is no traffic left to take away.
+                tried, others = _totals(per_node, version)
                 if has_higher_error_rate(tried, others):
                     await self._roll_back(service, version, shares, tried, others)
 
@@ -185,6 +191,7 @@ class Routes(Handle):
         tried: SplitOutcomes,
         others: SplitOutcomes,
     ) -> None:
+        """Set a version's share to 0, provided that the service's split still has `shares`."""
         reduced = {**shares, version: 0.0}
 
         def change(splits: TrafficSplits) -> TrafficSplits:
@@ -222,12 +229,18 @@ def _error_rate(outcomes: SplitOutcomes) -> float:
     return round(outcomes.errors / outcomes.calls, 3)
 
 
-def _sum(all_outcomes: Iterable[SplitOutcomes]) -> SplitOutcomes:
-    total = SplitOutcomes()
-    for each in all_outcomes:
-        total.calls += each.calls
-        total.errors += each.errors
-    return total
+def _totals(
+    per_node: Iterable[Mapping[str, SplitOutcomes]], version: str
+) -> tuple[SplitOutcomes, SplitOutcomes]:
+    """Add up all nodes' counts for one version, and for the other versions combined."""
+    tried = SplitOutcomes()
+    others = SplitOutcomes()
+    for by_version in per_node:
+        for name, outcomes in by_version.items():
+            total = tried if name == version else others
+            total.calls += outcomes.calls
+            total.errors += outcomes.errors
+    return tried, others
 
 
 def _parse_splits(value: Any) -> TrafficSplits:

@@ -59,7 +59,8 @@ class Routing:
         self._policies: dict[str, Policy] = {"*": Policy()}
         self._services: dict[str, RoutedService] = {}
         self._endpoints: dict[str, RoutedEndpoint] = {}
-        self._known: dict[str, None] = {}
+        self._seen_services: dict[str, None] = {}
+        """The names of the services that have been in the catalog, oldest first."""
         self._splits: dict[str, TrafficSplit] = {}
         self._zone = zone
         self._always_spread = always_spread
@@ -80,16 +81,17 @@ class Routing:
             "callee_instance",
         )
         self._shared = DispatchContext(
-            self._endpoints,
-            self.endpoint,
-            timeout,
-            self.random,
-            kernel.access,
-            kernel.telemetry.recorder,
-            durations,
+            endpoints=self._endpoints,
+            look_up=self.endpoint,
+            timeout=timeout,
+            random=self.random,
+            access=kernel.access,
+            recorder=kernel.telemetry.recorder,
+            durations=durations,
         )
         self.has_middleware = bool(middleware)
-        self._loop_middleware = [adapt_middleware(m, SameLoopAdapter()) for m in middleware]
+        # A data path runs in the application's own loop, so its middleware needs no thread switch.
+        self._loop_middleware = [adapt_middleware(each, SameLoopAdapter()) for each in middleware]
         adapted = [adapt_middleware(each, adapter) for each in middleware]
         self._caller = CallDispatcher(self._shared, kernel.calls, adapted, adapter.run_function)
         # Register this after service discovery's callback, because it reads the catalog that the
@@ -157,28 +159,26 @@ class Routing:
     def statistics(self) -> RouterStatistics:
         """Return statistics for the endpoints that this node has called, and their instances."""
         now = self.clock.now()
-        return RouterStatistics(
-            endpoints=tuple(
-                EndpointStatistics(e.name, e.calls, e.successes, e.errors, e.retries)
-                for _, e in sorted(self._endpoints.items())
-            ),
-            instances=tuple(
-                statistics
-                for _, service in sorted(self._services.items())
-                for statistics in _instances(service, now)
-            ),
+        endpoints = tuple(
+            EndpointStatistics(name, each.calls, each.successes, each.errors, each.retries)
+            for name, each in sorted(self._endpoints.items())
         )
+        instances = []
+        for _, service in sorted(self._services.items()):
+            instances += _instances(service, now)
+        return RouterStatistics(endpoints, tuple(instances))
 
     def open_circuits(self) -> list[tuple[str, str, float]]:
         """Return the endpoint, the node ID and the age in seconds of each open circuit."""
         now = self.clock.now()
+        circuits = []
         with shared_state.lock:
-            return [
-                (name, node_id, now - since)
-                for name, endpoint in sorted(self._endpoints.items())
-                if endpoint.circuits is not None
-                for node_id, since in endpoint.circuits.open_since(now).items()
-            ]
+            for name, endpoint in sorted(self._endpoints.items()):
+                if endpoint.circuits is None:
+                    continue
+                for node_id, since in endpoint.circuits.open_since(now).items():
+                    circuits.append((name, node_id, now - since))
+        return circuits
 
     def missing_services(self, since: float) -> list[str]:
         """Return the services without instances that this node has tried to call since then."""
@@ -195,9 +195,11 @@ class Routing:
         Args:
             splits: The shares of each split, keyed by name, in the form that `TrafficSplit` takes.
         """
-        before, self._splits = self._splits, {}
+        before = self._splits
+        self._splits = {}
         for name, shares in splits.items():
             split = before.get(name)
+            # An unchanged split keeps its object, and with it the counts for canary analysis.
             if split is None or split.shares != shares:
                 split = TrafficSplit(name, shares)
             self._splits[name] = split
@@ -217,9 +219,9 @@ class Routing:
     def _update_members(self) -> None:
         """Refresh every service's instances after a membership change."""
         for name in self._discovery.services():
-            self._known[name] = None
-        while len(self._known) > limits.ROUTER_SERVICES:
-            del self._known[next(iter(self._known))]
+            self._seen_services[name] = None
+        while len(self._seen_services) > limits.ROUTER_SERVICES:
+            del self._seen_services[next(iter(self._seen_services))]
         # Assume that every live node is a caller. Simulations show that even a tenfold overestimate
         # doesn't degrade load balancing.
         alive = [
@@ -250,7 +252,7 @@ class Routing:
         service.sync(
             instances,
             self._callers,
-            failing=self._reports.failing(service.name, [i.node for i in instances]),
+            failing=self._reports.failing(service.name, [each.node for each in instances]),
             zone=self._zone,
             callers_in_zone=self._callers_in_zone,
         )
@@ -271,19 +273,10 @@ class Routing:
         if not service_name or not function:
             raise ValueError(f"{name!r} is not a valid endpoint name; use SERVICE.FUNCTION")
         self._evict_idle_endpoint()
-        service = self._services.get(service_name)
-        if service is None:
-            service = self._services[service_name] = RoutedService(
-                service_name, self._kernel.node_id, self.random, self._attempts
-            )
-            service.was_known = service_name in self._known
-            service.services = self._known
-            service.balancer.on_failing = partial(
-                self._kernel.tasks.portal.marshal(self._reports.add), service_name
-            )
-            service.splits = self._splits_for(service_name)
-            self._update(service)
-        observe = partial(self._kernel.tasks.portal.marshal(self._kernel.telemetry.emit), "router")
+        service = self._services.get(service_name) or self._create_service(service_name)
+        # Circuits change state in the caller's thread, but telemetry belongs to the node's.
+        emit = self._kernel.tasks.portal.marshal(self._kernel.telemetry.emit)
+        observe = partial(emit, "router")
         endpoint = RoutedEndpoint(
             name,
             service,
@@ -295,11 +288,22 @@ class Routing:
         self._endpoints[name] = service.endpoints[name] = endpoint
         return endpoint
 
+    def _create_service(self, name: str) -> RoutedService:
+        service = RoutedService(name, self._kernel.node_id, self.random, self._attempts)
+        self._services[name] = service
+        service.was_known = name in self._seen_services
+        service.services = self._seen_services
+        report_failure = self._kernel.tasks.portal.marshal(self._reports.add)
+        service.balancer.on_failing = partial(report_failure, name)
+        service.splits = self._splits_for(name)
+        self._update(service)
+        return service
+
     def _evict_idle_endpoint(self) -> None:
         """Evict an endpoint with no calls in flight if the endpoint cache is full."""
         if len(self._endpoints) < limits.ROUTER_ENDPOINTS:
             return
-        idle = next((e for e in self._endpoints.values() if not e.in_progress), None)
+        idle = next((each for each in self._endpoints.values() if not each.in_progress), None)
         if idle is None:
             raise LimitError(
                 f"cannot call more than {limits.ROUTER_ENDPOINTS} distinct endpoints "
@@ -313,12 +317,12 @@ class Routing:
     def _policy(self, name: str) -> Policy:
         """Return the policy for the most specific matching pattern."""
         patterns = (name, name.rpartition(".")[0] + ".*", "*")
-        return next(self._policies[p] for p in patterns if p in self._policies)
+        return next(self._policies[each] for each in patterns if each in self._policies)
 
     def check(self) -> None:
         """Assert all invariants."""
         assert len(self._endpoints) <= limits.ROUTER_ENDPOINTS
-        assert len(self._known) <= limits.ROUTER_SERVICES
+        assert len(self._seen_services) <= limits.ROUTER_SERVICES
         endpoint_count = sum(len(service.endpoints) for service in self._services.values())
         assert endpoint_count == len(self._endpoints)
         for service in self._services.values():
@@ -328,20 +332,24 @@ class Routing:
 
 def _instances(service: RoutedService, now: float) -> list[InstanceStatistics]:
     with shared_state.lock:
+        candidates = sorted(service.balancer.candidates, key=lambda each: each.node_id)
         return [
             InstanceStatistics(
                 service=service.name,
                 node=candidate.node_id,
                 in_flight=candidate.in_flight,
                 suspect=candidate.is_gossip_suspect or now < candidate.suspect_until,
-                breakers={
-                    endpoint.name: endpoint.circuits.states()[candidate.node_id]
-                    for _, endpoint in sorted(service.endpoints.items())
-                    if endpoint.circuits is not None
-                    and candidate.node_id in endpoint.circuits.states()
-                },
+                breakers=_circuit_states(service, candidate.node_id),
             )
-            for candidate in sorted(
-                service.balancer.candidates, key=lambda candidate: candidate.node_id
-            )
+            for candidate in candidates
         ]
+
+
+def _circuit_states(service: RoutedService, node_id: str) -> dict[str, str]:
+    """Return the state of each of an instance's circuits, keyed by endpoint name."""
+    states = {}
+    for name, endpoint in sorted(service.endpoints.items()):
+        circuit = None if endpoint.circuits is None else endpoint.circuits.circuit_for(node_id)
+        if circuit is not None:
+            states[name] = circuit.state
+    return states

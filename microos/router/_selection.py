@@ -48,12 +48,13 @@ class InstanceSelector(msgspec.Struct, frozen=True):
 
     def includes(self, instance: Instance) -> bool:
         """Return whether the instance matches every criterion."""
-        return (
-            (self.node is None or self.node in (instance.name, instance.node))
-            and (self.version is None or self.version == instance.version)
-            and all(instance.labels.get(name) == value for name, value in self.labels.items())
-            and not any(selection.includes(instance) for selection in self.without)
-        )
+        if self.node is not None and self.node not in (instance.name, instance.node):
+            return False
+        if self.version is not None and self.version != instance.version:
+            return False
+        if any(instance.labels.get(name) != value for name, value in self.labels.items()):
+            return False
+        return not any(selector.includes(instance) for selector in self.without)
 
     def __str__(self) -> str:
         parts = [] if self.node is None else [f"on node {self.node!r}"]

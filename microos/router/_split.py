@@ -58,13 +58,11 @@ class TrafficSplit:
         self.priority = -len(self._conditions), name
         """The sort key for overlapping splits. The split with the lowest key takes precedence."""
         self.shares = dict(sorted(shares.items()))
-        self._rules = {
-            rule: InstanceSelector(labels=dict([_parse_pair(rule)]))
-            if "=" in rule
-            else InstanceSelector(version=rule)
-            for rule in sorted(self.shares, key=self.shares.__getitem__)
-        }
+        lowest_first = sorted(self.shares, key=lambda rule: self.shares[rule])
+        self._rules = {rule: _selector_for(rule) for rule in lowest_first}
         """The selector for each rule (a version or label), ordered by ascending traffic share."""
+        # If no chosen instance is usable, a call falls back to those whose share isn't 0, and only
+        # then to any instance.
         excluded = tuple(selector for rule, selector in self._rules.items() if not shares[rule])
         others = InstanceSelector(without=excluded, fallback=ANY, keeps_retries=True)
         self._chosen: dict[str, InstanceSelector] = {}
@@ -74,6 +72,7 @@ class TrafficSplit:
             self._chosen[rule] = msgspec.structs.replace(selector, without=lower, fallback=others)
             lower = (*lower, selector)
         self._rest = InstanceSelector(without=lower, fallback=others)
+        """Selects the instances that match no rule."""
         self.outcomes: dict[str, SplitOutcomes] = {}
         """Call and error counts per rule. Instances that match no rule are counted under `""`."""
         self._halved_at = 0.0
@@ -87,9 +86,11 @@ class TrafficSplit:
 
     def choose(self, key: str | None, random: RandomSource) -> InstanceSelector:
         """Assign a call to one of the split's shares, and return the corresponding selector."""
-        point = (
-            random.random() if key is None else u64(f"{self.service}:{key}".encode()) / HASH_RANGE
-        )
+        # The shares divide the range from 0 to 1, and the call goes wherever its point falls.
+        if key is None:
+            point = random.random()
+        else:
+            point = u64(f"{self.service}:{key}".encode()) / HASH_RANGE
         for rule, share in self.shares.items():
             if point < share:
                 return self._chosen[rule]
@@ -110,14 +111,23 @@ class TrafficSplit:
         """Record the outcome of an attempt."""
         if now - self._halved_at > HALF_LIFE:
             for each in self.outcomes.values():
-                each.calls, each.errors = each.calls / 2, each.errors / 2
+                each.calls /= 2
+                each.errors /= 2
             self._halved_at = now
         rule = self.rule(instance)
         outcomes = self.outcomes.get(rule)
         if outcomes is None:
             outcomes = self.outcomes[rule] = SplitOutcomes()
         outcomes.calls += 1.0
-        outcomes.errors += failed
+        if failed:
+            outcomes.errors += 1.0
+
+
+def _selector_for(rule: str) -> InstanceSelector:
+    if "=" not in rule:
+        return InstanceSelector(version=rule)
+    label, value = _parse_pair(rule)
+    return InstanceSelector(labels={label: value})
 
 
 def _parse_pair(text: str) -> tuple[str, str]:

@@ -144,28 +144,32 @@ class RoutedService:
             zone: This node's zone.
             callers_in_zone: The fraction of the region's callers that are in this zone, in (0, 1].
         """
-        self.failing, self.zone = failing, zone
-        self.near = (
-            _locality_preference(instances, failing, zone, callers_in_zone) if zone else None
-        )
+        self.failing = failing
+        self.zone = zone
+        if zone:
+            self.near = _locality_preference(instances, failing, zone, callers_in_zone)
+        else:
+            self.near = None
         self.balancer.callers = callers
-        before = self.instances
-        returned = [
-            i.node
-            for i in instances
-            if i.reachable and i.node in before and not before[i.node].reachable
-        ]
-        self.instances = {instance.node: instance for instance in instances}
-        self.unhealthy = {i.node: i.health for i in instances if i.health != "passing"}
-        self.was_known = self.was_known or bool(instances)
-        removed = self.balancer.sync(
-            [(i.node, i.state != "alive" or i.node in failing) for i in instances]
-        )
+
+        returned = self._reachable_again(instances)  # This reads the previous instances.
+        self.instances = {each.node: each for each in instances}
+        self.unhealthy = {each.node: each.health for each in instances if each.health != "passing"}
+        if instances:
+            self.was_known = True
+
+        suspects = {each.node for each in instances if each.state != "alive"} | failing.keys()
+        removed = self.balancer.sync([(each.node, each.node in suspects) for each in instances])
         # Discard failures recorded while an instance was unreachable, since they no longer reflect
         # its health.
         self.balancer.reset_failures(returned)
         for endpoint in self.endpoints.values():
             endpoint.sync([*removed, *returned])
+
+    def _reachable_again(self, instances: Sequence[Instance]) -> list[str]:
+        """Return the nodes of the given instances that were unreachable, but no longer are."""
+        unreachable = {node for node, each in self.instances.items() if not each.reachable}
+        return [each.node for each in instances if each.reachable and each.node in unreachable]
 
     def matching_split(self, metadata: Mapping[str, str]) -> TrafficSplit | None:
         """Return the traffic split that applies to calls with this metadata, if any."""
@@ -181,7 +185,7 @@ class RoutedService:
         """Combine a call's own selector with any traffic split that applies to it."""
         split = self.matching_split(metadata)
         if split is None or (only is not None and only.fallback is not ANY):
-            return only
+            return only  # A selector without a fallback overrides the split.
         chosen = split.choose(key, random)
         return chosen if only is None else msgspec.structs.replace(only, fallback=chosen)
 
@@ -198,7 +202,7 @@ class RoutedService:
 
 
 def _locality_preference(
-    instances: Sequence[Instance], failing: Mapping[str, None], zone: str, callers: float
+    instances: Sequence[Instance], failing: Mapping[str, None], zone: str, callers_in_zone: float
 ) -> LocalityPreference | None:
     """Determine which instances are local to a zone, and how much traffic should stay there.
 
@@ -209,16 +213,25 @@ def _locality_preference(
 
     Source: Envoy, zone-aware routing.
     """
-    usable = [
-        i
-        for i in instances
-        if i.state == "alive" and i.health != "critical" and i.node not in failing
-    ]
-    in_region = {i.node: None for i in usable if is_in_region(i.zone, zone)}
-    in_zone = {i.node: None for i in usable if i.zone == zone}
+    healthy = [each for each in instances if each.state == "alive" and each.health != "critical"]
+    usable = [each for each in healthy if each.node not in failing]
+    in_region = {each.node: None for each in usable if is_in_region(each.zone, zone)}
+    in_zone = {each.node: None for each in usable if each.zone == zone}
+    # Preferring a group makes no difference if it holds all of the instances, or none.
     if all(len(group) in (0, len(usable)) for group in (in_region, in_zone)):
         return None
-    return LocalityPreference(in_region, in_zone, min(1.0, len(in_zone) / len(in_region) / callers))
+    instances_in_zone = len(in_zone) / len(in_region)
+    share = min(1.0, instances_in_zone / callers_in_zone)
+    return LocalityPreference(in_region, in_zone, share)
+
+
+def _least_tried(candidates: Sequence[Candidate], tried: Mapping[str, bool]) -> Sequence[Candidate]:
+    """Return the untried candidates, or else those that responded, or else all of them."""
+    untried = [each for each in candidates if each.node_id not in tried]
+    if untried:
+        return untried
+    responsive = [each for each in candidates if tried[each.node_id]]
+    return responsive or candidates
 
 
 def _suggestion(name: str, names: Collection[str]) -> str:
@@ -275,7 +288,8 @@ class RoutedEndpoint:
 
     def set_policy(self, policy: Policy) -> None:
         """Switch to `policy`. If its breaker settings differ, all circuits are reset to closed."""
-        before, self.policy = self.policy, policy
+        before = self.policy
+        self.policy = policy
         if policy.breaker != before.breaker:
             self._reset_circuits()
         self._pick = self._new_pick()
@@ -310,13 +324,16 @@ class RoutedEndpoint:
         """
         all_candidates = self.service.balancer.candidates
         instances = self.service.instances
-        eligible = [c for c in all_candidates if c.node_id not in self._unimplemented]
+        eligible = [each for each in all_candidates if each.node_id not in self._unimplemented]
         announcing = [
-            c for c in eligible if self._function in instances[c.node_id].endpoints
-        ] or eligible
-        # Reuse the balancer's tuple if nothing was filtered out, because the balancer's fast path
-        # depends on an identity check.
-        return tuple(announcing) if 0 < len(announcing) < len(all_candidates) else all_candidates
+            each for each in eligible if self._function in instances[each.node_id].endpoints
+        ]
+        candidates = announcing or eligible
+        if not candidates:
+            return all_candidates  # All have rejected the endpoint, which `is_missing` detects.
+        if len(candidates) == len(all_candidates):
+            return all_candidates  # The balancer's fast path recognizes its own tuple by identity.
+        return tuple(candidates)
 
     def sync(self, removed: Sequence[str]) -> None:
         """Refresh the candidates after the service's instances have changed.
@@ -326,7 +343,7 @@ class RoutedEndpoint:
         """
         instances = self.service.instances
         self._unimplemented = {
-            n: i for n, i in self._unimplemented.items() if instances.get(n) == i
+            node: each for node, each in self._unimplemented.items() if instances.get(node) == each
         }
         self.candidates = self._find_candidates()
         if self.circuits is not None:
@@ -346,7 +363,9 @@ class RoutedEndpoint:
 
     def missing_endpoint_error(self) -> RejectedError:
         """Return the error to raise when no instance serves the endpoint."""
-        names = sorted({name for i in self.service.instances.values() for name in i.endpoints})
+        names = sorted(
+            {name for each in self.service.instances.values() for name in each.endpoints}
+        )
         listed = ", ".join(map(repr, names[:NAMES_MAX])) or "none advertised"
         advice = _suggestion(self._function, names) or f"available endpoints: {listed}"
         return RejectedError(
@@ -354,16 +373,16 @@ class RoutedEndpoint:
             reason="unknown_endpoint",
         )
 
-    def hedge_delay(self, left: float) -> float:
+    def hedge_delay(self, timeout: float) -> float:
         """Return the number of seconds to wait for a response before hedging the request.
 
         Args:
-            left: The time that remained until the deadline when the request was sent, in seconds.
+            timeout: The seconds that remained until the deadline when the request was sent.
         """
         mean_latency = self.averages.latency
         if not mean_latency:
-            return left / 2
-        return max(2 * mean_latency, min(HEDGE_MIN + HEDGE_FACTOR * mean_latency, left / 2))
+            return timeout / 2
+        return max(2 * mean_latency, min(HEDGE_MIN + HEDGE_FACTOR * mean_latency, timeout / 2))
 
     def choose(
         self,
@@ -391,15 +410,19 @@ class RoutedEndpoint:
         usable: Sequence[Candidate] = self.candidates
         penalties = NO_PENALTIES
         # While all instances are healthy, first attempts reuse the candidates as they are.
-        if only is not None or tried or service.unhealthy or self._unhealthy_circuits or not usable:
+        is_restricted = only is not None or tried
+        is_degraded = service.unhealthy or self._unhealthy_circuits or not usable
+        if is_restricted or is_degraded:
             usable = self._usable(now, only, tried, declined)
             if not usable:
                 return None
             if self.circuits is not None:
                 penalties = self.circuits.penalties(now)
+
         if len(usable) == 1:
             return usable[0]
         if key is not None:
+            # This precedes the zone and local preferences, which differ from caller to caller.
             return service.balancer.by_key(usable, now, key)
         if service.near is not None:
             usable = self._nearest(usable, service.near, now)
@@ -409,7 +432,7 @@ class RoutedEndpoint:
             return local
         if service.unhealthy and self._random.random() >= WARNING_SHARE:
             # This halves the traffic to instances with a health warning.
-            usable = [c for c in usable if service.unhealthy.get(c.node_id) != "warning"] or usable
+            usable = self._without_warnings(usable)
         return self._pick(usable, now, penalties)
 
     def begin(self, candidate: Candidate, now: float) -> RoutedAttempt:
@@ -440,7 +463,11 @@ class RoutedEndpoint:
         tried: Mapping[str, bool],
         declined: Mapping[str, None],
     ) -> Sequence[Candidate]:
-        """Narrow the candidates down by selector, circuit, health and earlier attempts."""
+        """Narrow the candidates down by selector, circuit, health and earlier attempts.
+
+        The result is empty only if all usable instances have declined the call. For the arguments
+        and the errors, see `choose`.
+        """
         candidates = self.candidates
         if not candidates:
             self.service.missed_at = now
@@ -455,12 +482,11 @@ class RoutedEndpoint:
             if not usable:
                 raise self._circuit_open_error(self.circuits.retry_after(candidates, now))
         if declined:
-            usable = [c for c in usable if c.node_id not in declined]
+            usable = [each for each in usable if each.node_id not in declined]
         if self.service.unhealthy:
             usable = self._without_critical(usable, tried)
         if tried:
-            untried = [c for c in usable if c.node_id not in tried]
-            usable = untried or [c for c in usable if tried[c.node_id]] or usable
+            usable = _least_tried(usable, tried)
         return usable
 
     def _selected_or_fallback(
@@ -475,7 +501,7 @@ class RoutedEndpoint:
             selected = self.selected(only)
             usable = selected if self.circuits is None else self.circuits.usable(selected, now)
             avoided: Mapping[str, object] = declined if only.keeps_retries else tried
-            if any(self._is_healthy(c) and c.node_id not in avoided for c in usable):
+            if any(self._is_healthy(each) and each.node_id not in avoided for each in usable):
                 return selected
             only = only.fallback
         return self.selected(only)
@@ -493,13 +519,17 @@ class RoutedEndpoint:
         For calls that spill over, return the candidates in the region's other zones instead. If
         every instance in the region is suspect, return all candidates.
         """
-        stays, balancer = self._random.random() < near.share, self.service.balancer
-        regional = [
-            c
-            for c in candidates
-            if c.node_id in near.region and not (c.is_gossip_suspect or balancer.is_suspect(c, now))
+        stays_in_zone = self._random.random() < near.share
+        is_suspect = self.service.balancer.is_suspect
+        in_region = [each for each in candidates if each.node_id in near.region]
+        healthy = [
+            each for each in in_region if not (each.is_gossip_suspect or is_suspect(each, now))
         ]
-        return [c for c in regional if (c.node_id in near.zone) is stays] or regional or candidates
+        if stays_in_zone:
+            preferred = [each for each in healthy if each.node_id in near.zone]
+        else:
+            preferred = [each for each in healthy if each.node_id not in near.zone]
+        return preferred or healthy or candidates
 
     def may_call(self, candidate: Candidate, now: float) -> bool:
         """Return whether an instance is still a candidate and its circuit breaker allows a call."""
@@ -511,13 +541,16 @@ class RoutedEndpoint:
         self, candidates: Sequence[Candidate], tried: Mapping[str, bool]
     ) -> Sequence[Candidate]:
         """Filter out instances in critical health, unless all the others failed to respond."""
+        healthy = [each for each in candidates if self._is_healthy(each)]
+        # An untried instance has no entry, so it doesn't count as silent.
+        are_all_silent = all(tried.get(each.node_id) is False for each in healthy)
+        return candidates if are_all_silent else healthy
+
+    def _without_warnings(self, candidates: Sequence[Candidate]) -> Sequence[Candidate]:
+        """Filter out instances with a health warning, unless all of them have one."""
         unhealthy = self.service.unhealthy
-        others = [
-            c
-            for c in candidates
-            if unhealthy.get(c.node_id) != "critical" and not c.is_gossip_suspect
-        ]
-        return candidates if all(tried.get(c.node_id) is False for c in others) else others
+        others = [each for each in candidates if unhealthy.get(each.node_id) != "warning"]
+        return others or candidates
 
     def _no_instance_error(self) -> NoMemberError:
         if self.service.was_known:
@@ -526,14 +559,12 @@ class RoutedEndpoint:
                 "have stopped or failed; start an instance and retry",
                 reason="none_usable",
             )
-        advice = (
-            self.service.reason
-            or _suggestion(self.service.name, self.service.services)
-            or (
+        advice = self.service.reason or _suggestion(self.service.name, self.service.services)
+        if not advice:
+            advice = (
                 "check the service name, and verify that the node hosting the service has joined "
                 "this cluster"
             )
-        )
         return NoMemberError(
             f"no node in the cluster advertises service {self.service.name!r}; {advice}",
             reason="unknown_service",
@@ -544,15 +575,15 @@ class RoutedEndpoint:
         if only is None:
             return self.candidates
         instances = self.service.instances
-        return tuple(c for c in self.candidates if only.includes(instances[c.node_id]))
+        return tuple(each for each in self.candidates if only.includes(instances[each.node_id]))
 
     def _no_match_error(self, only: InstanceSelector) -> NoMemberError:
         instances = (self.service.instances[candidate.node_id] for candidate in self.candidates)
         by_name = sorted(instances, key=lambda instance: instance.name)
         listed = []
-        for i in by_name[:NAMES_MAX]:
-            labels = "".join(f", {name}={text}" for name, text in i.labels.items())
-            listed.append(f"{i.name!r} (version {i.version!r}{labels})")
+        for instance in by_name[:NAMES_MAX]:
+            labels = "".join(f", {name}={text}" for name, text in instance.labels.items())
+            listed.append(f"{instance.name!r} (version {instance.version!r}{labels})")
         more = f" and {len(by_name) - NAMES_MAX} more" if len(by_name) > NAMES_MAX else ""
         return NoMemberError(
             f"{self.name!r} has no instance {only}; available instances: {', '.join(listed)}{more}",
@@ -626,6 +657,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             service.balancer.record_response(candidate, averages, load, now)
         if self._permit is not None:
             self._permit.succeeded(now)
+        # This is `close`, except that the caller already holds the lock and the permit is spent.
         service.balancer.ended(candidate, self._number)
         self._number = 0
 
@@ -640,24 +672,32 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         load = load_of(error)
         if load is not None:
             self._balancer.record_load(self._candidate, load, now)
+        self._judge_instance(error, now, has_load=load is not None)
+
+    def _judge_instance(self, error: MicroosError, now: float, *, has_load: bool) -> None:
+        """Tell the balancer and the circuit breaker what an error says about the instance."""
         if lacks_endpoint(error):
             self._endpoint.mark_unimplemented(self.instance)
         elif isinstance(error, UnavailableError) and error.reason == "draining":
             self._balancer.mark_draining(self._candidate, now)
         elif isinstance(error, OverloadedError) and error.reason in THROTTLING_REASONS:
+            # Throttling is deliberate, so it mustn't open the circuit.
             if error.reason == "shed":
                 self._balancer.avoid(self._candidate, now + SHED_WAIT)
-            if self._permit is not None:
-                self._permit.succeeded(now)
+            self._record_circuit_success(now)
         elif isinstance(error, OverloadedError):
             self._record_failure(OVERLOAD_WEIGHT, now, str(error))
-        elif isinstance(root_cause(error), UPSTREAM_ERRORS) and load is not None:
+        elif isinstance(root_cause(error), UPSTREAM_ERRORS) and has_load:
             self._avoid_briefly(now)
         elif isinstance(error, UnavailableError | UncertainError):
             self._record_failure(1.0, now, str(error))
-        elif load is not None and self._permit is not None:
+        elif has_load:
             # The error was caused by the request or the handler, so it doesn't count against the
             # instance's circuit breaker.
+            self._record_circuit_success(now)
+
+    def _record_circuit_success(self, now: float) -> None:
+        if self._permit is not None:
             self._permit.succeeded(now)
 
     def upstream_failed(self, now: float) -> None:
@@ -671,9 +711,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         # The instance may be unable to reach one of its dependencies, so temporarily prefer other
         # instances. Leave its circuit breaker closed, because other requests to it may still
         # succeed.
-        self._balancer.failed(self._candidate, now, 1.0)
-        if self._permit is not None:
-            self._permit.succeeded(now)
+        self._balancer.failed(self._candidate, now)
+        self._record_circuit_success(now)
 
     def measure(self, error: BaseException, now: float) -> None:
         """Add an unsuccessful attempt to the instance's metrics, without affecting routing."""
@@ -690,7 +729,9 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         """
         if not self._is_settled:
             self._is_settled = True
-            self.measure(BaseException() if is_overtaken else UncertainError(), now)
+            # The metrics count anything that isn't an `Exception` as a cancellation.
+            outcome = BaseException() if is_overtaken else UncertainError()
+            self.measure(outcome, now)
             self._count_for_splits(now, failed=True)
             self._record_failure(1.0, now, f"node {self.instance.name!r} did not respond in time")
 

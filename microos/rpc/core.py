@@ -43,6 +43,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from math import inf
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -58,6 +59,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.rpc import call_errors
 from microos.rpc.effects import (
     NO_EFFECTS,
     CallArrived,
@@ -100,8 +102,19 @@ CHUNK = limits.RPC_CHUNK
 TRANSFER_IDLE = 10.0
 """Seconds that a call to one of the `TRANSFERS` waits for the next part of its response."""
 
-UNKNOWN_TOKEN = "unknown_token"
-"""The failure reason for an unresolvable token reference. The caller then resends full tokens."""
+NO_CLOCK_RESPONSE = -1
+"""Precedes the timestamp of every `ClockRequest`, and therefore confirms none of them."""
+
+
+class HeldCall(NamedTuple):
+    """An incoming call that has fully arrived, but whose handler may not start yet."""
+
+    frame: CallFrame
+    event: CallArrived
+    requested_ms: int | None
+    """The timestamp of the `ClockRequest` that the call is waiting on, or None if the call is
+    merely queued behind other held calls.
+    """
 
 
 class RpcConnection:
@@ -156,13 +169,10 @@ class RpcConnection:
         them.
         """
         self._peer_clock = PeerClock(same_clock)
-        self._held: OrderedDict[int, tuple[CallFrame, CallArrived, int | None]] = OrderedDict()
-        """Incoming calls that are on hold pending deadline verification, in arrival order.
-
-        The last element of each tuple is the timestamp of the `ClockRequest` that the call is
-        waiting on, or None if the call is merely queued behind other held calls.
-        """
+        self._held: OrderedDict[int, HeldCall] = OrderedDict()
+        """Incoming calls that are on hold pending deadline verification, in arrival order."""
         self._requested_ms = 0
+        """The timestamp of the latest `ClockRequest`."""
 
         self.deadline = inf
         """The time at which the driver must next call `wake`, or `inf` if no wake-up is needed.
@@ -225,14 +235,18 @@ class RpcConnection:
                 f"the limit is {limits.ENDPOINT_LENGTH})"
             )
         if len(body) > limits.RPC_BODY_MAX:
-            raise _too_large(f"arguments of {endpoint}", len(body))
+            raise call_errors.too_large(f"arguments of {endpoint}", len(body))
         pairs = _validate_metadata(metadata) if metadata else None
+
         id = next(self._ids)
+        lane = self._lanes.select(endpoint, flags)
         self._pending[id] = deadline
-        lane = self._pending_lanes[id] = self._lanes.select(endpoint, flags)
-        if lane.used < lane.permits and len(body) <= CHUNK and not self.is_blocked:
+        self._pending_lanes[id] = lane
+        can_send_now = lane.used < lane.permits and len(body) <= CHUNK and not self.is_blocked
+        if can_send_now:
             lane.used += 1
-            token = token and self._abbreviate(token, id)
+            if token:
+                token = self._abbreviate(token, id)
             self._untaken[id] = None
             sent_ms = int(now * 1000.0)
             self._emit(
@@ -241,8 +255,23 @@ class RpcConnection:
                 )
             )
         else:
-            header = CallFrame(id, endpoint, 0, attempt, pairs, 0, b"", flags, span, token)
-            lane.waiting[id] = self._queued_calls[id] = OutgoingMessage(header, body, lane)
+            # The time budget and the token are only final once the call leaves the queue, so
+            # `_first_call_frame` fills them in.
+            header = CallFrame(
+                id,
+                endpoint,
+                budget_ms=0,
+                attempt=attempt,
+                metadata=pairs,
+                size=0,
+                body=b"",
+                flags=flags,
+                span=span,
+                token=token,
+            )
+            message = OutgoingMessage(header, body, lane)
+            lane.waiting[id] = message
+            self._queued_calls[id] = message
             self._admit(lane)
         if deadline < self.deadline:
             self.deadline = deadline
@@ -255,7 +284,8 @@ class RpcConnection:
         appear in the next batch of events.
         """
         queued = self._queued_calls.get(id)
-        if self._remove_pending(id) and (queued is None or queued.offset):
+        has_sent_frames = queued is None or queued.offset > 0
+        if self._remove_pending(id) and has_sent_frames:
             # Cancellations bypass the send queue, because they must reach the callee before the
             # next call that reuses this call's permit.
             self._emit(CancelFrame(id, reason))
@@ -281,6 +311,7 @@ class RpcConnection:
                 self._events.append(CallFailed(lost.id, error))
         elif isinstance(lost, ChunkFrame) and lost.of_call and self._remove_pending(lost.id):
             self._events.append(CallFailed(lost.id, error))
+            # The callee may be buffering the chunks that were sent earlier.
             self._emit(CancelFrame(lost.id, CancelReason.CALLER))
 
     # Incoming calls.
@@ -309,7 +340,7 @@ class RpcConnection:
         try:
             pairs = _validate_metadata(metadata) if metadata else None
             if len(body) > limits.RPC_BODY_MAX:
-                raise _result_too_large(len(body))
+                raise call_errors.result_too_large(len(body))
         except RejectedError as error:
             self.fail(id, RemoteError(f"the handler was executed, but {error}"), load)
             return
@@ -320,9 +351,8 @@ class RpcConnection:
         if lane is None:
             return
         if len(body) > CHUNK or self.is_blocked:
-            self._queue_response(
-                OutgoingMessage(ResponseFrame(id, load, 0, b"", pairs), body, lane)
-            )
+            header = ResponseFrame(id, load, size=0, body=b"", metadata=pairs)
+            self._queue_response(OutgoingMessage(header, body, lane))
         else:
             self._emit(ResponseFrame(id, load, 0, body, pairs))
 
@@ -356,7 +386,9 @@ class RpcConnection:
         """Give one of the lane's permits, if any is free, to the longest-waiting call."""
         if lane.waiting and lane.used < lane.permits:
             lane.used += 1
-            self._send_queue.add(lane.waiting.popitem(last=False)[1])
+            _, message = lane.waiting.popitem(last=False)
+            self._send_queue.add(message)
+            # Only `resume` sends queued messages, and this prompts the driver to call it.
             self.is_blocked = True
 
     def _send_failure(self, failure: FailureFrame, lane: CallLane) -> None:
@@ -379,41 +411,57 @@ class RpcConnection:
         self._send_queue.remove(response)
 
     def _send_next_frame(self, message: OutgoingMessage, now: float) -> int:
-        """Send the next frame of a queued message and return its size."""
-        header, body, offset = message.header, message.body, message.offset
-        id, piece, size = header.id, body[offset : offset + CHUNK], len(body) * (len(body) > CHUNK)
-        frame: Frame = header
-        if offset:
-            frame = ChunkFrame(id, isinstance(header, CallFrame), offset, piece)
-        elif isinstance(header, ResponseFrame):
-            frame = replace(header, size=size, body=piece)
+        """Send the next frame of a queued message, and return the number of bytes sent."""
+        header = message.header
+        offset = message.offset
+        chunk = message.body[offset : offset + CHUNK]
+        frame: Frame | None
+        if offset > 0:
+            frame = ChunkFrame(header.id, isinstance(header, CallFrame), offset, chunk)
         elif isinstance(header, CallFrame):
-            remaining = self._pending[id] - now
-            budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
-            if budget_ms <= 0:
-                self._events.append(CallFailed(id, _overloaded(message), was_queued=True))
-                self._remove_pending(id)
+            frame = self._first_call_frame(header, message.announced_size, chunk, now)
+            if frame is None:
+                self._events.append(
+                    CallFailed(header.id, call_errors.overloaded(message), was_queued=True)
+                )
+                self._remove_pending(header.id)
                 return 0
-            token = header.token if size else header.token and self._abbreviate(header.token, id)
-            frame = replace(
-                header,
-                budget_ms=budget_ms,
-                sent_ms=int(now * 1000.0),
-                size=size,
-                body=piece,
-                token=token,
-            )
-        message.offset += len(piece)
-        if message.offset < len(body):
-            pass
-        elif isinstance(header, CallFrame):
-            self._send_queue.remove(self._queued_calls.pop(id))
-            self._untaken[id] = None
-            if header.flags & STREAMS:
-                self._events.append(CallSent(id))
+        elif isinstance(header, ResponseFrame):
+            frame = replace(header, size=message.announced_size, body=chunk)
         else:
-            self._unqueue_response(id)
+            frame = header  # A failure has no body.
+
+        message.offset += len(chunk)
+        if message.offset >= len(message.body):
+            if isinstance(header, CallFrame):
+                self._unqueue_sent_call(header)
+            else:
+                self._unqueue_response(header.id)
         return self._emit(frame)
+
+    def _first_call_frame(
+        self, header: CallFrame, size: int, chunk: bytes, now: float
+    ) -> CallFrame | None:
+        """Complete the header of a queued call, or return None if the call has run out of time."""
+        remaining = self._pending[header.id] - now
+        budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
+        if budget_ms <= 0:
+            return None
+        token = header.token
+        # The callee neither caches nor resolves the token of a chunked call (see `_on_call`).
+        if token and not size:
+            token = self._abbreviate(token, header.id)
+        sent_ms = int(now * 1000.0)
+        return replace(
+            header, budget_ms=budget_ms, sent_ms=sent_ms, size=size, body=chunk, token=token
+        )
+
+    def _unqueue_sent_call(self, call: CallFrame) -> None:
+        """Record that the last frame of a queued call is about to be handed to the driver."""
+        self._send_queue.remove(self._queued_calls.pop(call.id))
+        self._untaken[call.id] = None
+        if call.flags & STREAMS:
+            self._events.append(CallSent(call.id))
 
     # Connection loss.
 
@@ -422,28 +470,29 @@ class RpcConnection:
         self._frames.clear()
         self._token_names.clear()
         for id in self._pending:
-            if id in self._untaken or id in self._queued_calls:
-                error: MicroosError = UnavailableError(
-                    "the connection was lost before the call was sent; it is safe to retry",
-                    reason="connection_lost",
-                )
-            else:
-                error = UncertainError(
-                    "the connection was lost before the response arrived; the call may have been "
-                    "executed, so retry it only if it is idempotent",
-                    reason="connection_lost",
-                )
-            self._events.append(CallFailed(id, error))
+            was_sent = id not in self._untaken and id not in self._queued_calls
+            self._events.append(CallFailed(id, call_errors.connection_lost(was_sent=was_sent)))
         for id in self._running:
+            # The driver hasn't heard of partial or held calls, so it has no handler to cancel.
             if id not in self._partial_calls.bodies and id not in self._held:
                 self._events.append(CallCancelled(id, CancelReason.CONNECTION_LOST))
-        self._pending, self._pending_lanes, self._queued_calls, self._untaken = {}, {}, {}, {}
+
+        self._pending = {}
+        self._pending_lanes = {}
+        self._queued_calls = {}
+        self._untaken = {}
         self._partial_responses.clear()
-        self._running, self._running_lanes, self._queued_responses = {}, {}, {}
-        self._lanes, self._send_queue = CallLanes(), SendQueue()
-        self._window, self.is_blocked = limits.RPC_WINDOW, False
+
+        self._running = {}
+        self._running_lanes = {}
+        self._queued_responses = {}
         self._partial_calls.clear()
         self._held.clear()
+
+        self._lanes = CallLanes()
+        self._send_queue = SendQueue()
+        self._window = limits.RPC_WINDOW
+        self.is_blocked = False
         self.deadline = inf
 
     # The interface shared by all sans-I/O cores.
@@ -467,7 +516,8 @@ class RpcConnection:
             self._on_failure(frame)
         elif isinstance(frame, CancelFrame):
             self._on_cancel(frame)
-            self._release_held(-1, now)
+            # The cancelled call may have been holding up the calls behind it.
+            self._release_held(NO_CLOCK_RESPONSE, now)
         elif isinstance(frame, ClockRequest):
             self._emit(ClockResponse(frame.requested_ms, int(now * 1000.0)))
         elif isinstance(frame, ClockResponse):
@@ -480,7 +530,17 @@ class RpcConnection:
 
     def wake(self, now: float) -> None:
         """Fail outgoing calls and cancel incoming calls whose deadlines have passed."""
+        self._expire_outgoing_calls(now)
+        for id in _overdue_ids(self._running, now):
+            self._stop(id, CancelReason.DEADLINE)
+        self._release_held(NO_CLOCK_RESPONSE, now)
+        earliest = min((*self._pending.values(), *self._running.values()), default=inf)
+        self.deadline = max(earliest, now + TICK)
+
+    def _expire_outgoing_calls(self, now: float) -> None:
+        """Fail each overdue call with an error that tells whether it may have been executed."""
         overdue = _overdue_ids(self._pending, now)
+        # These calls are about to be reported as unsent, so their frames must never leave.
         not_sent = {id for id in overdue if id in self._untaken}
         if not_sent:
             self._withdraw(not_sent)
@@ -488,7 +548,7 @@ class RpcConnection:
             queued = self._queued_calls.get(id)
             if queued is not None:
                 self.cancel(id, CancelReason.DEADLINE)
-                error: MicroosError = _overloaded(queued)
+                error: MicroosError = call_errors.overloaded(queued)
             elif id in not_sent:
                 self._remove_pending(id)
                 error = UnavailableError(
@@ -505,18 +565,14 @@ class RpcConnection:
                     reason="deadline",
                 )
             self._events.append(CallFailed(id, error, was_queued=queued is not None))
-        for id in _overdue_ids(self._running, now):
-            self._stop(id, CancelReason.DEADLINE)
-        self._release_held(-1, now)
-        earliest = min((*self._pending.values(), *self._running.values()), default=inf)
-        self.deadline = max(earliest, now + TICK)
 
     def take(self) -> RpcEffects:
         """Return the effects that have accumulated since the last `take`."""
         if not (self._frames or self._events):
             return NO_EFFECTS
         effects = RpcEffects(self._frames, self._events)
-        self._frames, self._events = [], []
+        self._frames = []
+        self._events = []
         self._untaken.clear()
         return effects
 
@@ -540,9 +596,12 @@ class RpcConnection:
             self._partial_responses.begin(frame)
         else:
             self._remove_pending(frame.id)
-            self._events.append(CallFailed(frame.id, _result_too_large(frame.size), frame.load))
+            self._events.append(
+                CallFailed(frame.id, call_errors.result_too_large(frame.size), frame.load)
+            )
 
     def _note_progress(self, id: int, now: float) -> None:
+        """Record that a part of a call's response has arrived, which keeps a transfer alive."""
         lane = self._pending_lanes[id]
         lane.received_at = now
         if lane.endpoint.startswith(TRANSFERS):
@@ -550,7 +609,7 @@ class RpcConnection:
 
     def _on_response_chunk(self, chunk: ChunkFrame, now: float) -> None:
         if chunk.id not in self._partial_responses.bodies:
-            return
+            return  # The call has ended, or the response's first frame was lost.
         self._note_progress(chunk.id, now)
         progress = self._partial_responses.add(chunk)
         if progress is ReassemblyStatus.MORE:
@@ -560,11 +619,11 @@ class RpcConnection:
         first, body = entry
         self._remove_pending(first.id)
         if progress is ReassemblyStatus.COMPLETE:
-            self._events.append(ResponseFrame(first.id, first.load, 0, body, first.metadata))
+            self._events.append(replace(first, size=0, body=body))
         else:
             error = UncertainError(
                 f"the call was executed, but its {first.size}-byte response was lost: "
-                f"{_describe_loss(progress)}; retry it only if it is idempotent",
+                f"{call_errors.describe_loss(progress)}; retry it only if it is idempotent",
                 reason="connection_lost",
             )
             self._events.append(CallFailed(first.id, error, first.load))
@@ -572,7 +631,7 @@ class RpcConnection:
     def _on_failure(self, frame: FailureFrame) -> None:
         if frame.id in self._partial_responses.bodies:
             raise RemoteProtocolError(f"duplicate response to call {frame.id}")
-        if frame.reason == UNKNOWN_TOKEN:
+        if frame.reason == call_errors.UNKNOWN_TOKEN:
             self._token_names.clear()
         if self._remove_pending(frame.id):
             self._events.append(CallFailed(frame.id, frame_to_error(frame), frame.load))
@@ -580,37 +639,49 @@ class RpcConnection:
     # Frames for incoming calls.
 
     def _on_call(self, frame: CallFrame, now: float) -> None:
+        """Accept or reject a call, given its first frame."""
         id = frame.id
         if id in self._running or id in self._queued_responses:
             raise RemoteProtocolError(f"duplicate call ID {id}: the call is already in progress")
         lane = self._lanes.select(frame.endpoint, frame.flags)
+        # A call holds its permit until its response arrives, so only a caller that ignores its
+        # limit can make this many responses pile up.
         if lane.responses >= 2 * lane.permits:
             raise RemoteProtocolError(
                 f"the caller exceeded the limit of {lane.permits} in-flight calls "
                 f"({lane.responses} unread responses)"
             )
+
+        # The caller has cached the token whether or not we accept the call. Do the same before
+        # any rejection, or the two caches would diverge.
         token = frame.token
-        if token and not frame.size:
+        is_chunked = frame.size > 0
+        if token and not is_chunked:
             if not token.isdecimal():
                 _cache_token(self._tokens, str(id), token)
             elif token in self._tokens:
                 token = self._tokens[token]
             else:
-                self._reject(id, lane, _unknown_token(frame.endpoint))
+                self._reject(id, lane, call_errors.unknown_token(frame.endpoint))
                 return
+
         if frame.budget_ms == 0 or lane.running >= lane.permits:
             self._reject(id, lane, self._rejection_error(frame, lane))
             return
-        if frame.size:
+        if is_chunked:
             if frame.size > limits.RPC_BODY_MAX:
-                self._reject(id, lane, _too_large(f"arguments of {frame.endpoint}", frame.size))
+                self._reject(
+                    id, lane, call_errors.too_large(f"arguments of {frame.endpoint}", frame.size)
+                )
                 return
             self._partial_calls.begin(frame)
+
         # The local deadline is later than the caller's by roughly the one-way network latency.
         deadline = now + frame.budget_ms / 1000.0 if frame.budget_ms < FOREVER_MS else inf
         self._running_lanes[id] = lane
         lane.running += 1
-        if frame.size:
+        if is_chunked:
+            # Until the body is complete, a shorter deadline frees the buffer if the chunks stop.
             self._partial_calls.deadlines[id] = deadline
             self._set_running(id, min(deadline, now + limits.RPC_REASSEMBLY_TIMEOUT))
         else:
@@ -638,33 +709,39 @@ class RpcConnection:
             if not self._held or now_ms != self._requested_ms:
                 self._requested_ms = now_ms
                 self._emit(ClockRequest(now_ms))
-            self._held[call.id] = (call, arrived, now_ms)
+            self._held[call.id] = HeldCall(call, arrived, requested_ms=now_ms)
         elif self._held:
             # Preserve arrival order, because a request for stream items must not overtake the call
             # that opens the stream.
-            self._held[call.id] = (call, arrived, None)
+            self._held[call.id] = HeldCall(call, arrived, requested_ms=None)
         else:
             self._events.append(arrived)
 
     def _release_held(self, confirmed_ms: int, now: float) -> None:
-        """Start or reject held calls in order, until one still needs a `ClockResponse`."""
+        """Start or reject held calls in order, until one still needs a `ClockResponse`.
+
+        Args:
+            confirmed_ms: The timestamp of the `ClockRequest` whose response has just arrived.
+        """
         while self._held:
-            id, (call, arrived, requested_ms) = next(iter(self._held.items()))
-            deadline = arrived.deadline
-            if requested_ms is not None:
-                if requested_ms > confirmed_ms:
+            id, held = next(iter(self._held.items()))
+            deadline = held.event.deadline
+            if held.requested_ms is not None:
+                if held.requested_ms > confirmed_ms:
                     return
-                deadline = min(deadline, self._peer_clock.deadline_of(call))
+                deadline = min(deadline, self._peer_clock.deadline_of(held.frame))
             if deadline <= now:
-                self.fail(id, _expired(call), None)
+                self.fail(
+                    id, call_errors.expired(held.frame), None
+                )  # This also removes it from `_held`.
             else:
                 del self._held[id]
                 self._set_running(id, deadline)
-                self._events.append(replace(arrived, deadline=deadline))
+                self._events.append(replace(held.event, deadline=deadline))
 
     def _rejection_error(self, frame: CallFrame, lane: CallLane) -> MicroosError:
         if frame.budget_ms == 0:
-            return _expired(frame)
+            return call_errors.expired(frame)
         return OverloadedError(
             f"cannot start {frame.endpoint}: the caller has reached its limit of {lane.running} "
             "concurrent calls; reduce concurrency",
@@ -673,32 +750,25 @@ class RpcConnection:
 
     def _on_call_chunk(self, chunk: ChunkFrame, now: float) -> None:
         if chunk.id not in self._partial_calls.bodies:
-            return
+            return  # The call has ended, or its first frame was lost.
         caller_deadline = self._partial_calls.deadlines[chunk.id]
         progress = self._partial_calls.add(chunk)
         deadline = self._running[chunk.id]
         if progress is ReassemblyStatus.MORE:
+            # The transfer is making progress, so postpone the point at which it counts as stalled.
             if deadline - now < limits.RPC_REASSEMBLY_TIMEOUT / 2:
-                self._set_running(
-                    chunk.id, min(caller_deadline, now + limits.RPC_REASSEMBLY_TIMEOUT)
-                )
+                stalls_at = now + limits.RPC_REASSEMBLY_TIMEOUT
+                self._set_running(chunk.id, min(caller_deadline, stalls_at))
             return
         entry = self._partial_calls.pop(chunk.id)
         assert entry is not None
         first, body = entry
-        if progress is ReassemblyStatus.COMPLETE and now < deadline:
+        if progress is not ReassemblyStatus.COMPLETE:
+            self.fail(first.id, call_errors.request_lost(first, progress), None)
+        elif now < deadline:
             self._start_or_hold(first, body, first.token, caller_deadline, now)
-            return
-        if progress is ReassemblyStatus.COMPLETE:
-            error: MicroosError = _incomplete(first)
         else:
-            kind = OverloadedError if progress is ReassemblyStatus.FULL else UnavailableError
-            error = kind(
-                f"cannot start {first.endpoint}: its {first.size}-byte request was not fully "
-                f"received because {_describe_loss(progress)}; retry the call",
-                reason="queue_full" if progress is ReassemblyStatus.FULL else "connection_lost",
-            )
-        self.fail(first.id, error, None)
+            self.fail(first.id, call_errors.incomplete(first), None)
 
     def _set_running(self, id: int, deadline: float) -> None:
         """Register an incoming call, or update its deadline."""
@@ -723,10 +793,11 @@ class RpcConnection:
         """
         partial = self._partial_calls.pop(id)
         if partial is None:
-            if id not in self._held:
+            if id not in self._held:  # The driver hasn't heard of a held call.
                 self._events.append(CallCancelled(id, reason))
         elif reason is CancelReason.DEADLINE:
-            self.fail(id, _incomplete(partial[0]), None)
+            first, _ = partial
+            self.fail(id, call_errors.incomplete(first), None)
         self._remove_running(id)
 
     # Helpers.
@@ -739,7 +810,7 @@ class RpcConnection:
         if id in self._queued_calls:
             queued = self._queued_calls.pop(id)
             if lane.waiting.pop(id, None) is not None:
-                return True
+                return True  # The call never got a permit, so there is none to release.
             self._send_queue.remove(queued)
         lane.used -= 1
         if lane.waiting:
@@ -762,7 +833,8 @@ class RpcConnection:
         name = self._token_names.get(token)
         if name is None:
             _cache_token(self._token_names, token, str(id))
-        return name or token
+            return token
+        return name
 
     def _withdraw(self, ids: set[int]) -> None:
         """Discard the frames of these calls that `take` hasn't returned yet.
@@ -785,17 +857,21 @@ class RpcConnection:
             assert self.deadline <= min(calls.values(), default=inf) + TICK
         self._partial_responses.check()
         self._partial_calls.check()
+        # The tables agree on which calls exist.
         assert self._partial_responses.bodies.keys() <= self._pending.keys()
         assert self._partial_calls.bodies.keys() | self._held.keys() <= self._running.keys()
-        lanes, queues = self._lanes.values(), self._send_queue.queues
+        lanes = self._lanes.values()
+        queues = self._send_queue.queues
         assert self._queued_calls.keys() <= self._pending.keys() == self._pending_lanes.keys()
         assert self._running.keys() == self._running_lanes.keys()
+        # The lanes count exactly those calls, and no call waits while a permit is free.
         assert sum(lane.used + len(lane.waiting) for lane in lanes) == len(self._pending)
         assert sum(lane.running for lane in lanes) == len(self._running)
         assert sum(lane.responses for lane in lanes) == len(self._queued_responses)
         for lane in lanes:
             assert max(lane.used, lane.running) <= lane.permits
             assert lane.used == lane.permits or not lane.waiting
+        # Every queued message is in one queue, and the driver knows that it has to resume.
         queued = sum(map(len, queues.values())) + sum(len(lane.waiting) for lane in lanes)
         assert queued == len(self._queued_calls) + len(self._queued_responses)
         assert self.is_blocked or not queues
@@ -812,31 +888,6 @@ def _cache_token(table: dict[str, str], key: str, value: str) -> None:
     if len(table) >= limits.RPC_TOKENS:
         del table[next(iter(table))]
     table[key] = value
-
-
-def _overloaded(call: OutgoingMessage) -> OverloadedError:
-    assert isinstance(call.header, CallFrame)
-    return OverloadedError(
-        f"{call.header.endpoint} was not started: the call timed out while queued behind earlier "
-        f"calls to the same node (at most {call.lane.permits} can be in flight); reduce "
-        "concurrency or increase the timeout",
-        reason="pending",
-    )
-
-
-def _unknown_token(endpoint: str) -> UnavailableError:
-    return UnavailableError(
-        f"cannot start {endpoint}: the call refers to a cached access token that this node never "
-        "received; retry the call",
-        reason=UNKNOWN_TOKEN,
-    )
-
-
-def _expired(call: CallFrame) -> UnavailableError:
-    return UnavailableError(
-        f"cannot start {call.endpoint}: the deadline has expired; retry with a longer timeout",
-        reason="deadline",
-    )
 
 
 def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
@@ -860,32 +911,3 @@ def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
     if any(len(key) > METADATA_KEY_CHARS for key in metadata):
         raise LimitError(f"call metadata keys must not exceed {METADATA_KEY_CHARS} characters")
     return dict(metadata)
-
-
-def _incomplete(call: CallFrame) -> UnavailableError:
-    return UnavailableError(
-        f"cannot start {call.endpoint}: the {call.size}-byte request was not fully received before "
-        f"the deadline, or the transfer stalled for {limits.RPC_REASSEMBLY_TIMEOUT:g} s; retry "
-        "with a longer timeout",
-        reason="deadline",
-    )
-
-
-def _too_large(part: str, size: int) -> LimitError:
-    return LimitError(
-        f"the {part} are too large ({size} bytes; the limit is {limits.RPC_BODY_MAX}); stream the "
-        "data in smaller items instead"
-    )
-
-
-def _result_too_large(size: int) -> RemoteError:
-    return RemoteError(
-        f"the handler was executed, but its result is too large ({size} bytes; the limit is "
-        f"{limits.RPC_BODY_MAX}); yield the data in smaller items instead"
-    )
-
-
-def _describe_loss(progress: ReassemblyStatus) -> str:
-    if progress is ReassemblyStatus.FULL:
-        return f"the reassembly buffer is full ({limits.RPC_REASSEMBLY_MAX} bytes)"
-    return "a chunk was lost"

@@ -42,7 +42,8 @@ LOAD = "_load"
 
 RETRY_AFTER_MAX = 1e9
 CAUSE_MESSAGE_BYTES = MESSAGE_BYTES // 2
-INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
+INT_MIN = -(1 << 63)
+INT_MAX = (1 << 64) - 1
 """The range of MessagePack integers."""
 
 
@@ -60,6 +61,7 @@ def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> Fai
     """Return the frame that reports `error` to the caller of call `id`."""
     _, *chain = _causes(error)
     del chain[CAUSES_MAX - 1 : -1]  # Keep the root cause, which determines retry behavior.
+    # The error and its causes get equal shares of the frame. A cause's share includes its message.
     room = FACTS_BYTES // (len(chain) + 1)
     causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
     return FailureFrame(id, load, causes=causes, **asdict(_pack(error, room, MESSAGE_BYTES)))
@@ -80,18 +82,20 @@ def frame_to_error(failure: FailureFrame) -> MicroosError:
 def _pack(error: MicroosError, room: int, message_bytes: int) -> ErrorCause:
     """Serialize one error without its causes, limiting `facts` and attributes to `room` bytes."""
     facts = dict(error.facts)
-    after = facts.pop(RETRY_AFTER, None)
-    if not isinstance(after, int | float) or not 0.0 <= after <= RETRY_AFTER_MAX:
-        after = -1.0
+    retry_after = facts.pop(RETRY_AFTER, None)
+    if not isinstance(retry_after, int | float) or not 0.0 <= retry_after <= RETRY_AFTER_MAX:
+        retry_after = -1.0  # Unspecified.
     sendable = _encodable_facts(facts, room)
+    scalars = {name: fact for name, fact in sendable.items() if not isinstance(fact, bytes)}
+    blobs = {name: fact for name, fact in sendable.items() if isinstance(fact, bytes)}
     return ErrorCause(
-        public_error_name(error),
-        _truncate(error.reason, ERROR_NAME_CHARS),
-        _truncate(error, message_bytes),
-        after,
-        {name: fact for name, fact in sendable.items() if not isinstance(fact, bytes)} or None,
-        {name: fact for name, fact in sendable.items() if isinstance(fact, bytes)} or None,
-        _subclass_of(error, room - len(encode(sendable))),
+        error=public_error_name(error),
+        reason=_truncate(error.reason, ERROR_NAME_CHARS),
+        message=_truncate(error, message_bytes),
+        retry_after=retry_after,
+        facts=scalars or None,
+        blobs=blobs or None,
+        subclass=_subclass_of(error, room - len(encode(sendable))),
     )
 
 
@@ -125,7 +129,8 @@ def _encodable_facts(facts: dict[str, object], room: int) -> dict[str, Fact | by
     """Return as many entries of `facts` as fit in `room` bytes, preserving their order."""
     sendable: dict[str, Fact | bytes] = {}
     for name, value in facts.items():
-        key, fact = _truncate(name, ERROR_NAME_CHARS), _to_fact(value)
+        key = _truncate(name, ERROR_NAME_CHARS)
+        fact = _to_fact(value)
         size = len(encode(key)) + len(encode(fact))
         if len(sendable) < FACTS_MAX and size <= room:
             sendable[key] = fact

@@ -85,15 +85,18 @@ class CallLane:
 
 
 class CallLanes(dict[tuple[str, int, int], CallLane]):
-    """The lanes of one connection, created on first use."""
+    """A connection's lanes, keyed by endpoint, depth and permits, and created on first use."""
 
     def select(self, endpoint: str, flags: int) -> CallLane:
         """Return the lane for a call. Both ends derive the same lane from the `CallFrame`."""
         permits = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
         if not endpoint.startswith(INTERNAL_PREFIX):
             depth = flags >> DEPTH_SHIFT
-            return self["", depth if depth < limits.RPC_DEPTHS else limits.RPC_DEPTHS - 1, permits]
+            if depth >= limits.RPC_DEPTHS:
+                depth = limits.RPC_DEPTHS - 1
+            return self["", depth, permits]
         if endpoint.startswith(ITEMS_PREFIX):
+            # There are streams at every depth, and in both directions.
             permits = 2 * limits.STREAMS_MAX * limits.RPC_DEPTHS
         return self[endpoint, 0, permits]
 
@@ -125,6 +128,11 @@ class OutgoingMessage:
         is_large = len(body) > limits.RPC_CHUNK
         is_ordered = lane.endpoint == ORDERED and isinstance(header, CallFrame)
         self.queue: CallLane | str = lane.endpoint if is_large or is_ordered else lane
+
+    @property
+    def announced_size(self) -> int:
+        """The `size` field of the first frame, which is 0 unless the body is chunked."""
+        return len(self.body) if len(self.body) > limits.RPC_CHUNK else 0
 
 
 class SendQueue:

@@ -68,15 +68,16 @@ class PeerClock:
 
     def synchronize(self, response: ClockResponse, now: float) -> None:
         """Update the offset from a reading of the caller's clock."""
-        requested, sent = response.requested_ms / 1000.0, response.sent_ms / 1000.0
+        requested = response.requested_ms / 1000.0
+        sent = response.sent_ms / 1000.0
         # The true clock offset lies between `requested - sent` and `now - sent`. Use the upper
         # bound, so that calls never expire early. After a slow round trip, however, the previous
         # estimate is more accurate, so keep it if it lies within that range.
-        if (
-            now - requested <= ROUND_TRIP_MAX
-            or not requested - TOLERANCE <= self._offset + sent <= now
-        ):
-            self._offset, self._confirmed = now - sent, now
+        was_quick = now - requested <= ROUND_TRIP_MAX
+        is_estimate_plausible = requested - TOLERANCE <= self._offset + sent <= now
+        if was_quick or not is_estimate_plausible:
+            self._offset = now - sent
+            self._confirmed = now
 
     def deadline_of(self, call: CallFrame) -> float:
         """Return the caller's deadline on this node's clock. Call `synchronize` first."""

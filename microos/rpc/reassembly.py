@@ -73,6 +73,7 @@ class BodyReassembler(Generic[FirstFrame]):
             raise RemoteProtocolError(
                 f"expected the first chunk of a {first.size}-byte body, got {len(first.body)} bytes"
             )
+        # Rounding to a power of two keeps the function's cache small.
         _raise_malloc_thresholds(min(4 << first.size.bit_length(), MMAP_THRESHOLD_MAX))
         body = BytesIO()
         self.bodies[first.id] = (first, body)
@@ -85,7 +86,8 @@ class BodyReassembler(Generic[FirstFrame]):
             RemoteProtocolError: If the chunk is a duplicate or exceeds the announced size.
         """
         first, body = self.bodies[chunk.id]
-        received, end = body.tell(), chunk.offset + len(chunk.data)
+        received = body.tell()
+        end = chunk.offset + len(chunk.data)
         if chunk.offset < received or end > first.size:
             raise RemoteProtocolError(
                 f"expected bytes {received}..{first.size} of a body, got {chunk.offset}..{end}"

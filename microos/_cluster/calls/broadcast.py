@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import trio
@@ -83,7 +84,8 @@ class ClusterQuery(Generic[T]):
         self.authorize()
         if not self._kernel.local.is_untrusted:
             return await self.collect(body, timeout, nodes=nodes)
-        request = encode((body, None if nodes is None else sorted(nodes)))
+        targets = None if nodes is None else sorted(nodes)
+        request = encode((body, targets))
         response = await ask_member(self._kernel, self._endpoint, request, timeout + GATEWAY_MARGIN)
         decode: Decoder[Any] = Decoder(tuple[dict[str, self._of], tuple[str, ...]])  # type: ignore[name-defined]
         responses, missing = decode(response)
@@ -94,22 +96,22 @@ class ClusterQuery(Generic[T]):
     ) -> tuple[dict[str, T], tuple[str, ...]]:
         """Like `ask`, but for a trusted node's own background work."""
         decode: Decoder[T] = Decoder(self._of)
-        calls, who = self._kernel.calls, actor.get()
+        who = actor.get()
         is_command = who is not None and who.is_command and who.kind != "exempt"
-        flags, token = command_flags(), self._kernel.access.request_token()
+        flags = command_flags()
+        token = self._kernel.access.request_token()
 
         async def call(member: GossipMember, deadline: float) -> T:
-            node_id, endpoint = member.node_id, self._endpoint
-            if is_untrusted(node_id):
-                reply = await calls.attempt(node_id, endpoint, self._redact(body), deadline)
-                return self._attribute(decode(reply.body), member)
+            attempt = partial(self._kernel.calls.attempt, member.node_id, self._endpoint)
+            if is_untrusted(member.node_id):
+                response = await attempt(self._redact(body), deadline)
+                return self._attribute(decode(response.body), member)
+            # Only members receive the token, so that they can authorize the command again.
             if is_command and not member.is_client:
-                reply = await calls.attempt(
-                    node_id, endpoint, body, deadline, flags=flags, token=token
-                )
+                response = await attempt(body, deadline, flags=flags, token=token)
             else:
-                reply = await calls.attempt(node_id, endpoint, body, deadline)
-            return decode(reply.body)
+                response = await attempt(body, deadline)
+            return decode(response.body)
 
         return await scatter_gather(self._kernel, call, timeout, nodes)
 
@@ -141,8 +143,8 @@ def gateway_timeout(kernel: Kernel, call: IncomingCall) -> float:
 
     The client has added `GATEWAY_MARGIN` to its timeout, which leaves time for the response.
     """
-    left = call.deadline - kernel.runtime.clock.now()
-    return max(left - GATEWAY_MARGIN, left / 4)
+    remaining = call.deadline - kernel.runtime.clock.now()
+    return max(remaining - GATEWAY_MARGIN, remaining / 4)
 
 
 async def call_all(
@@ -167,7 +169,8 @@ async def call_all(
     decode: Decoder[Any] = Decoder(of)
 
     async def call(member: GossipMember, deadline: float) -> Any:
-        return decode((await kernel.calls.attempt(member.node_id, endpoint, body, deadline)).body)
+        response = await kernel.calls.attempt(member.node_id, endpoint, body, deadline)
+        return decode(response.body)
 
     return await scatter_gather(kernel, call, timeout, nodes)
 
@@ -186,13 +189,14 @@ async def scatter_gather(
         with suppress(MicroosError):  # The node is reported as missing in the result.
             responses[member.name] = await call(member, deadline)
 
-    members = [
-        member
-        for member in listed_members(kernel.members.all())
-        if member.state is not MemberState.LEFT and (nodes is None or member.node_id in nodes)
-    ]
+    listed = listed_members(kernel.members.all())
+    members = [member for member in listed if member.state is not MemberState.LEFT]
+    if nodes is not None:
+        members = [member for member in members if member.node_id in nodes]
     async with trio.open_nursery() as nursery:
         for member in members:
+            # A dead node is reported as missing, without making the caller wait for it.
             if member.state is not MemberState.DEAD:
                 nursery.start_soon(call_one, member)
-    return responses, tuple(sorted({member.name for member in members} - responses.keys()))
+    missing = {member.name for member in members} - responses.keys()
+    return responses, tuple(sorted(missing))

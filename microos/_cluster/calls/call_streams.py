@@ -13,11 +13,69 @@ from microos._base.types import NodeId
 from microos._cluster.calls import streams as items
 from microos._cluster.calls.incoming import HandlerStreams
 from microos._cluster.calls.outgoing import CallerStreams, Outcome, OutcomeWaiter
-from microos._cluster.calls.peer import CallPeer, DeferredResponder
-from microos._cluster.calls.streams import ItemReceiver, PullRequest
+from microos._cluster.calls.peer import FROM_CALLER, FROM_HANDLER, CallPeer, DeferredResponder
+from microos._cluster.calls.streams import ItemReceiver, PullFunction, PullRequest
 from microos._execution.scheduler import Scheduler
 from microos.errors import MicroosError, RejectedError
 from microos.rpc.messages import INTERNAL_PREFIX, ResponseFrame
+
+
+class StreamingAttempt:
+    """Lends the caller's streams to one attempt of a call, for as long as it is in flight.
+
+    Args:
+        waiter: Wakes the task that is awaiting the attempt's outcome.
+    """
+
+    def __init__(self, streams: CallerStreams, waiter: OutcomeWaiter) -> None:
+        self._streams = streams
+        self._waiter = waiter
+        self._peer: CallPeer | None = None
+        """The callee, or None unless the streams are connected."""
+        self._id = 0
+        self.cancel: Callable[[], None] = do_nothing
+        """Cancels the call, once it has been posted."""
+
+    def connect(self, peer: CallPeer, id: int, pull: PullFunction, pull_endpoint: str) -> None:
+        """Let the callee pull the arguments, and start to pull the results."""
+        self._peer = peer
+        self._id = id
+        if self._streams.arguments is not None:
+            peer.streams[FROM_CALLER, id] = self._streams.arguments
+        results = self._streams.results
+        if results is None:
+            return
+        results.received_at = partial(peer.connection.received_at, pull_endpoint)
+        if peer.connection.is_queued(id):
+            # A pull request has its own lane, so it could overtake the call and be rejected.
+            peer.on_sent[id] = partial(results.connect, pull, self._abort)
+        else:
+            results.connect(pull, self._abort)
+
+    def disconnect(self) -> None:
+        """Undo `connect`. This method is idempotent."""
+        peer = self._peer
+        if peer is None:
+            return
+        self._peer = None
+        peer.on_sent.pop(self._id, None)
+        peer.streams.pop((FROM_CALLER, self._id), None)
+        if self._streams.results is not None:
+            self._streams.results.disconnect()
+
+    def finish(self, outcome: Outcome) -> None:
+        """Pass the call's outcome to the waiting task."""
+        # Disconnect before that task runs, because the callee has discarded the call's state and
+        # further pull requests would fail.
+        self.disconnect()
+        if not self._waiter.is_settled:
+            self._waiter.settle(outcome)
+
+    def _abort(self, error: MicroosError) -> None:
+        """Fail the call with an error from its stream of results."""
+        if not self._waiter.is_settled:
+            self.cancel()
+            self._waiter.settle(error)
 
 
 @dataclass(eq=False, repr=False)
@@ -40,57 +98,25 @@ class CallStreams:
 
         All arguments after `streams` are passed to `CallDriver.post`.
         """
+        source = items.INTERNAL_ENDPOINT if endpoint.startswith(INTERNAL_PREFIX) else items.ENDPOINT
         waiter: OutcomeWaiter = self._scheduler.waiter()
-        disconnect: Callable[[], None] = do_nothing
-        cancel: Callable[[], None] = do_nothing
+        attempt = StreamingAttempt(streams, waiter)
 
         def on_start(peer: CallPeer, id: int) -> None:
-            nonlocal disconnect
-
-            def end() -> None:
-                nonlocal disconnect
-                disconnect = do_nothing
-                peer.on_sent.pop(id, None)
-                peer.streams.pop((True, id), None)
-                if streams.results is not None:
-                    streams.results.disconnect()
-
-            disconnect = end
-            if streams.arguments is not None:
-                peer.streams[True, id] = streams.arguments
-            if streams.results is not None:
-                source = (
-                    items.INTERNAL_ENDPOINT
-                    if endpoint.startswith(INTERNAL_PREFIX)
-                    else items.ENDPOINT
-                )
-                pull = partial(self._pull_items, source, peer, id, False)
-                streams.results.received_at = partial(peer.connection.received_at, source)
-                peer.on_sent[id] = partial(streams.results.connect, pull, end_call)
-                if not peer.connection.is_queued(id):
-                    peer.on_sent.pop(id)()
-
-        def end_call(error: MicroosError) -> None:
-            if not waiter.is_settled:
-                cancel()
-                waiter.settle(error)
-
-        def done(outcome: Outcome) -> None:
-            # Disconnect immediately, because the callee has discarded the call's state and further
-            # pull requests would fail.
-            disconnect()
-            if not waiter.is_settled:
-                waiter.settle(outcome)
+            pull = partial(self._pull_items, source, peer, id, FROM_HANDLER)
+            attempt.connect(peer, id, pull, source)
 
         try:
-            cancel = self._post(node_id, endpoint, *call, done, on_start=on_start, **options)
-            return await waiter.wait(cancel)
+            attempt.cancel = self._post(
+                node_id, endpoint, *call, attempt.finish, on_start=on_start, **options
+            )
+            return await waiter.wait(attempt.cancel)
         finally:
-            disconnect()
+            attempt.disconnect()
 
     def of_handler(self, peer: CallPeer, id: int) -> HandlerStreams | None:
         """Return the streams of an incoming call, or None if it isn't a streaming call."""
-        results = peer.streams.get((False, id))
+        results = peer.streams.get((FROM_HANDLER, id))
         if results is None:
             return None
 
@@ -103,7 +129,8 @@ class CallStreams:
 
         def connect(receiver: ItemReceiver[Any]) -> None:
             peer.readers[id] = receiver
-            receiver.connect(partial(self._pull_items, items.ENDPOINT, peer, id, True), end_call)
+            pull = partial(self._pull_items, items.ENDPOINT, peer, id, FROM_CALLER)
+            receiver.connect(pull, end_call)
 
         return HandlerStreams(results, connect)
 

@@ -34,7 +34,9 @@ class WeightedSemaphore:
 
     def try_acquire(self, units: int) -> bool:
         """Acquire `units` if that is possible without blocking, and return whether it was."""
-        if self._waiting or (self.used + units > self._total and self.used):
+        if self._waiting:
+            return False  # Overtaking the queue could starve a caller that needs many units.
+        if self.used and self.used + units > self._total:
             return False
         self.used += units
         return True
@@ -54,6 +56,7 @@ class WeightedSemaphore:
         try:
             with self._clock.timeout_at(deadline):
                 await granted.wait(do_nothing)
+            # Units that are granted at the deadline come too late to be of any use.
             if not granted.is_settled or self._clock.now() >= deadline:
                 self._timeouts += 1
                 raise OverloadedError(
@@ -63,6 +66,8 @@ class WeightedSemaphore:
                 )
         except BaseException:
             self._waiting.pop(granted, None)
+            # Return the units if they were granted in the meantime. Otherwise release none, which
+            # still wakes the callers that were only blocked by this one.
             self.release(units if granted.is_settled else 0)
             raise
 

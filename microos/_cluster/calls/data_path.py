@@ -52,7 +52,13 @@ class PeerConnections(msgspec.Struct):
     loop_endpoints: Collection[str]
     """The endpoints that the node serves in its application's event loop."""
     to_loop: CallPeer | None = None
+    """The connection for `loop_endpoints`."""
     to_node: CallPeer | None = None
+    """The connection to the node's own thread, which serves all other endpoints."""
+
+    @property
+    def is_any_open(self) -> bool:
+        return any(peer is not None and peer.linked for peer in (self.to_loop, self.to_node))
 
 
 class NodeThreadCall:
@@ -108,10 +114,12 @@ class PathCallDriver(CallDriver):
         self._connections[me] = PeerConnections(self.loop_endpoints, self._peers[me])
 
     def peer_for(self, node_id: NodeId, endpoint: str) -> CallPeer | None:
-        known = self._connections.get(node_id)
-        if known is None:
+        connections = self._connections.get(node_id)
+        if connections is None:
             return None
-        peer = known.to_loop if endpoint in known.loop_endpoints else known.to_node
+        peer = (
+            connections.to_loop if endpoint in connections.loop_endpoints else connections.to_node
+        )
         if peer is None or (peer.data is not None and peer.data.is_retired):
             return None
         return peer
@@ -125,24 +133,34 @@ class PathCallDriver(CallDriver):
         done: Callable[[Outcome], None],
         **options: Any,
     ) -> Callable[[], None]:
+        """Like `post`, but have the node's thread send the call over the link."""
         if self._is_closed:
             done(_not_sent_error())
             return do_nothing
-        call, scheduler = NodeThreadCall(), self.scheduler
+        scheduler = self.scheduler
+        # Whoever removes this entry ends the call: `deliver`, `cancel` or `close`. All three run
+        # in the path's thread, so `done` is called at most once.
+        call = NodeThreadCall()
         self._calls_in_node[call] = done
 
-        def start() -> None:
-            call.cancel = self._node.post(node_id, endpoint, body, deadline, ended, **options)
+        def start_in_node() -> None:
+            call.cancel = self._node.post(
+                node_id, endpoint, body, deadline, ended_in_node, **options
+            )
 
-        def ended(outcome: Outcome) -> None:
-            scheduler.call_threadsafe(lambda: self._calls_in_node.pop(call, do_nothing)(outcome))
+        def ended_in_node(outcome: Outcome) -> None:
+            scheduler.call_threadsafe(partial(deliver, outcome))
             self._dial_soon(node_id, endpoint)
+
+        def deliver(outcome: Outcome) -> None:
+            if self._calls_in_node.pop(call, None) is not None:
+                done(outcome)
 
         def cancel() -> None:
             if self._calls_in_node.pop(call, None) is not None:
-                scheduler.call_in_node(lambda: call.cancel())
+                scheduler.call_in_node(partial(_cancel, call))
 
-        scheduler.call_in_node(start)
+        scheduler.call_in_node(start_in_node)
         return cancel
 
     def send_store_request_in_node(self, send: SendRingRequest, done: RequestCallback) -> None:
@@ -167,6 +185,7 @@ class PathCallDriver(CallDriver):
     async def _stream_here_or_in_node(
         self, streams: CallerStreams, node_id: NodeId, endpoint: str, *call: Any, **options: Any
     ) -> ResponseFrame:
+        """Make a streaming call on a data connection, or else through the node's thread."""
         peer = self.peer_for(node_id, endpoint)
         if peer is not None:
             return await self._streams.attempt(
@@ -175,7 +194,8 @@ class PathCallDriver(CallDriver):
         if self._is_closed:
             raise _not_sent_error()
         bridge = StreamBridge(self.scheduler, streams)
-        options["metadata"] = options["metadata"] and dict(options["metadata"])
+        if options["metadata"]:
+            options["metadata"] = dict(options["metadata"])  # Another thread will read it.
 
         async def attempt() -> ResponseFrame:
             self._dial_soon(node_id, endpoint)  # Don't make later calls wait for this one to end.
@@ -191,17 +211,21 @@ class PathCallDriver(CallDriver):
 
     def _dial_soon(self, node_id: NodeId, endpoint: str) -> None:
         """Start dialing a node, unless that is pointless for now. Called in the node's thread."""
-        key, now = (node_id, endpoint.startswith(INTERNAL_PREFIX)), self.scheduler.now()
-        if now < self._dial_at.get(key, now) or not self._links.is_linked(node_id):
+        now = self.scheduler.now()
+        key = (node_id, endpoint.startswith(INTERNAL_PREFIX))
+        is_too_early = now < self._dial_at.get(key, now)
+        if is_too_early or not self._links.is_linked(node_id):
             return
         if self._is_closed or self.peer_for(node_id, endpoint) is not None:
             return
-        self._dial_at = {each: at for each, at in self._dial_at.items() if now < at}
-        self._dial_at[key] = inf
+        # Drop the delays that are over, or the table would keep every node that was ever dialed.
+        self._dial_at = {each: until for each, until in self._dial_at.items() if now < until}
+        self._dial_at[key] = inf  # No other dial starts until this one has ended.
 
         async def dial() -> None:
             dialed = await self._links.data.dial(node_id, endpoint, self.scheduler)
-            self._dial_at[key] = self.scheduler.now() + (DIAL_INTERVAL if dialed else DIAL_BACKOFF)
+            delay = DIAL_BACKOFF if dialed is None else DIAL_INTERVAL
+            self._dial_at[key] = self.scheduler.now() + delay
             if dialed is not None:
                 self.scheduler.call_threadsafe(partial(self._use, endpoint, *dialed))
 
@@ -212,17 +236,16 @@ class PathCallDriver(CallDriver):
         if self._is_closed or self.peer_for(data.node_id, endpoint) is not None:
             data.close()
             return
+        # Take this opportunity to forget the nodes whose connections have all been lost.
         self._connections = {
-            node_id: known
-            for node_id, known in self._connections.items()
-            if any(peer is not None and peer.linked for peer in (known.to_loop, known.to_node))
+            node_id: each for node_id, each in self._connections.items() if each.is_any_open
         }
-        known = self._connections.setdefault(data.node_id, PeerConnections(()))
-        known.loop_endpoints = frozenset(loop_endpoints)
-        if endpoint in known.loop_endpoints:
-            known.to_loop = self.attach(data)
+        connections = self._connections.setdefault(data.node_id, PeerConnections(()))
+        connections.loop_endpoints = frozenset(loop_endpoints)
+        if endpoint in connections.loop_endpoints:
+            connections.to_loop = self.attach(data)
         else:
-            known.to_node = self.attach(data)
+            connections.to_node = self.attach(data)
 
     @property
     def has_outgoing_calls(self) -> bool:
@@ -236,11 +259,9 @@ class PathCallDriver(CallDriver):
         """Whether any accepted call hasn't been fully responded to yet. Thread-safe."""
         # Check the stages in the order in which a call passes through them, so that none is missed.
         peers = self._all_peers()
-        return (
-            any(peer.scopes for peer in peers)
-            or bool(self.handlers.scopes)
-            or any(peer.gathered or peer.pumping or peer.has_queued_responses for peer in peers)
-        )
+        if any(peer.scopes for peer in peers) or self.handlers.scopes:
+            return True
+        return any(peer.gathered or peer.pumping or peer.has_queued_responses for peer in peers)
 
     def close_sockets(self) -> None:
         """Close the sockets from any thread, provided that no event loop has registered them."""
@@ -326,6 +347,7 @@ async def run_simulated_path(path: DataPath, scheduler: TrioScheduler) -> None:
 
 
 def _cancel(call: NodeThreadCall) -> None:
+    """Cancel a call in the node's thread. Any earlier, `call.cancel` might not be set yet."""
     call.cancel()
 
 

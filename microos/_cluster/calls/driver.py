@@ -134,6 +134,7 @@ class CallDriver:
         )
         self.store = StoreChannel(self, self._ids, send, on_error)
         self._next = inf
+        """When the next call or store request may expire."""
         self._alarm = Alarm(scheduler, lambda: self._next, self._wake)
         self._queue_timeouts = 0
         self.serve_inline(items.ENDPOINT, self._streams.send_items)
@@ -141,13 +142,15 @@ class CallDriver:
 
     def open(self, me: NodeId, service: str = "") -> None:
         """Set this node's ID and primary service, and create the loopback connection."""
-        here, there = (CallPeer(me, self._ids, self._arriving) for _ in range(2))
+        here = CallPeer(me, self._ids, self._arriving)
+        there = CallPeer(me, self._ids, self._arriving)
+        here.other = there
+        there.other = here
         for end in (here, there):
             end.connection = RpcConnection(self._ids, self._arriving, same_clock=True)
-        here.service = there.service = service
-        here.other, there.other = there, here
-        here.linked = there.linked = True
-        here.is_untrusted = there.is_untrusted = False
+            end.service = service
+            end.linked = True
+            end.is_untrusted = False  # Even an untrusted client trusts itself.
         self._peers[me] = here
 
     # Endpoint registration.
@@ -241,6 +244,9 @@ class CallDriver:
             # Another untrusted client could replay the token.
             token = "" if is_untrusted(node_id) else self.request_token()
         if peer is None:
+            # Another thread will read the metadata, by which time the caller may have changed it.
+            if metadata:
+                metadata = dict(metadata)
             return self._post_in_node(
                 node_id,
                 endpoint,
@@ -248,7 +254,7 @@ class CallDriver:
                 deadline,
                 done,
                 attempt=attempt,
-                metadata=metadata and dict(metadata),
+                metadata=metadata,
                 flags=flags,
                 span=span,
                 token=token,
@@ -271,6 +277,7 @@ class CallDriver:
             attach_load(error, None)
             done(error)
             return do_nothing
+        # Register the call before pumping, which can already deliver its outcome.
         peer.waiting[id] = PendingCall(done, fail_if_peer_dead)
         if on_start is not None:
             on_start(peer, id)
@@ -380,7 +387,10 @@ class CallDriver:
     def attach(self, data: DataConnection) -> CallPeer:
         """Start exchanging frames on a data connection."""
         peer = CallPeer(data.node_id, self._ids, self._arriving)
-        peer.boot, peer.service, peer.data, peer.linked = data.boot, data.service, data, True
+        peer.boot = data.boot
+        peer.service = data.service
+        peer.data = data
+        peer.linked = True
         self._attached[peer] = None
 
         def on_lost() -> None:
@@ -439,30 +449,28 @@ class CallDriver:
         serve the calls that it sent.
         """
         for peer in [self._peers.get(node_id), *self._attached]:
-            if peer is None or peer.node_id != node_id or not peer.linked:
-                continue
-            for id, pending in list(peer.waiting.items()):
-                fails = pending.fail_if_peer_dead
-                if not (fails() if callable(fails) else fails):
-                    continue
-                if peer.waiting.pop(id, None) is not None:
-                    peer.connection.cancel(id)
-                    pending.done(
-                        UncertainError(
-                            f"{self.name_of(node_id)} failed before responding; the call may have "
-                            "been executed, so retry only if it is idempotent",
-                            reason="connection_lost",
-                        )
-                    )
-            self.store.died(peer)
-            self._pump(peer)
+            if peer is not None and peer.node_id == node_id and peer.linked:
+                self._fail_calls_to_dead_peer(peer)
+                self.store.died(peer)
+                self._pump(peer)
+
+    def _fail_calls_to_dead_peer(self, peer: CallPeer) -> None:
+        # Iterate over a copy, because a callback may start or cancel other calls to this peer.
+        for id, pending in list(peer.waiting.items()):
+            condition = pending.fail_if_peer_dead
+            should_fail = condition() if callable(condition) else condition
+            if should_fail and id in peer.waiting:
+                del peer.waiting[id]
+                peer.connection.cancel(id)
+                pending.done(_callee_died(self.name_of(peer.node_id)))
 
     def dial_failed(self, node_id: NodeId, reason: str) -> None:
         """Fail the calls that were queued while dialing. None of them has been sent."""
         peer = self._peers.get(node_id)
         if peer is None or peer.linked:
             return
-        early, peer.early = peer.early, []
+        early = peer.early
+        peer.early = []
         for frame in early:
             peer.connection.unsent(frame, _unreachable(self.name_of(node_id), reason))
         self.store.dial_failed(peer)
@@ -491,6 +499,7 @@ class CallDriver:
         on them would otherwise hang.
         """
         if peer.pumping:
+            # One of the callbacks below has led here. That loop will pick up the new effects.
             return
         peer.pumping = True
         connection = peer.connection
@@ -498,8 +507,9 @@ class CallDriver:
             while True:
                 effects = connection.take()
                 if effects is NO_EFFECTS:
-                    if (connection.is_blocked or peer.deferred) and self._resume(peer):
-                        continue
+                    is_paused = connection.is_blocked or peer.deferred
+                    if is_paused and self._resume(peer):
+                        continue  # Resuming may have produced more effects.
                     break
                 try:
                     if effects.frames:
@@ -513,7 +523,8 @@ class CallDriver:
                     except Exception as error:
                         self._on_error("calls", error)
         finally:
-            peer.pumping, peer.gathered = False, 0
+            peer.pumping = False
+            peer.gathered = 0
         self.wake_by(connection.deadline)
         self.release_if_idle(peer)
 
@@ -548,11 +559,11 @@ class CallDriver:
         connection.resume(self.scheduler.now())
         if self.handlers.draining:
             self.handlers.progressed.set()
-        count = len(peer.deferred)
+        deferred_before = len(peer.deferred)
         for id in list(peer.deferred):
             if not connection.is_congested(id):
                 self._deliver(peer, peer.deferred.pop(id))
-        return was_blocked or len(peer.deferred) < count
+        return was_blocked or len(peer.deferred) < deferred_before
 
     def _deliver(self, peer: CallPeer, event: Event) -> None:
         """Dispatch a connection event to the corresponding caller or handler."""
@@ -564,14 +575,15 @@ class CallDriver:
             case CallArrived():
                 # A local call is delivered in the caller's context. Clear the actor so that the
                 # handler doesn't inherit the privileges of an admin operation in progress.
-                before = None if actor.get() is None else actor.set(None)
+                reset_token = None if actor.get() is None else actor.set(None)
                 try:
                     self._arrived(peer, event)
                 finally:
-                    if before is not None:
-                        actor.reset(before)
+                    if reset_token is not None:
+                        actor.reset(reset_token)
             case CallFailed():
-                self._queue_timeouts += event.was_queued
+                if event.was_queued:
+                    self._queue_timeouts += 1
                 pending = peer.waiting.pop(event.id, None)
                 if pending is not None:
                     attach_load(event.error, event.load)
@@ -596,10 +608,11 @@ class CallDriver:
         in_flight = len(peer.waiting) + len(peer.scopes) + peer.gathered
         if in_flight <= BATCH_THRESHOLD or peer.gathered >= BATCH_SIZE_MAX:
             self._pump(peer)
-        elif peer.gathered == 1:
+        elif peer.gathered == 1:  # The first of a batch schedules the pump for all of it.
             self.scheduler.call_soon(partial(self._pump, peer))
 
     def _forward(self, peer: CallPeer, frames: Sequence[bytes]) -> None:
+        """Send frames over the peer's data connection, the loopback connection or the link."""
         if peer.data is not None:
             peer.data.send(_RPC, frames)
             return
@@ -612,6 +625,8 @@ class CallDriver:
             return
         taken = self._send(peer.node_id, _RPC, frames)
         if not peer.linked:
+            # The link is still being dialed. Keep the frames, so that `dial_failed` can tell their
+            # callers that they were never sent.
             peer.early += frames[:taken]
         for frame in frames[taken:]:
             reason = "the peer's address is unknown, or a recent connection attempt failed"
@@ -631,44 +646,60 @@ class CallDriver:
     # Handlers.
 
     def _arrived(self, peer: CallPeer, call: CallArrived) -> None:
-        name, problem = call.endpoint, ""
-        if call.flags & APPLICATION and name not in self._application_endpoints:
-            problem = "is internal to microos and cannot be called directly"
-        elif peer.is_untrusted and name not in _STREAM_ENDPOINTS:
-            if (handler := self.untrusted_handlers.get(name)) is not None:
-                self.handlers.accept(peer, call, handler)
-                return
-            problem = "can only be called by members"
-        if problem:
-            tables = self._handlers, self._inline, self.untrusted_handlers
-            exists = any(name in table for table in tables)
-            denial = UnauthorizedError(f"{name} {problem}") if exists else _unknown_endpoint(name)
-            peer.connection.fail(call.id, denial, None)
+        """Pass an incoming call to its handler, provided that the caller may reach it."""
+        endpoint = call.endpoint
+        connection = peer.connection
+        if call.flags & APPLICATION and endpoint not in self._application_endpoints:
+            self._deny(peer, call, "is internal to microos and cannot be called directly")
             return
-        inline = self._inline.get(call.endpoint)
-        if inline is not None:
-            if peer.connection.is_blocked and peer.connection.is_congested(call.id):
-                peer.deferred[call.id] = call
-                return
-            try:
-                body = inline(call.body, peer.node_id, DeferredResponder(self._pump, peer, call.id))
-            except RemoteProtocolError as error:
-                peer.connection.fail(call.id, RejectedError(str(error)), None)
-            except MicroosError as error:
-                peer.connection.fail(call.id, error, None)
-            except Exception as error:
-                peer.connection.fail(
-                    call.id, self.handlers.remote_error(call.endpoint, error), None
-                )
+
+        # Untrusted clients have a table of their own, so an endpoint is closed to them by default.
+        if peer.is_untrusted and endpoint not in _STREAM_ENDPOINTS:
+            handler = self.untrusted_handlers.get(endpoint)
+            if handler is None:
+                self._deny(peer, call, "can only be called by members")
             else:
-                if body is not None:
-                    peer.connection.respond(call.id, body, None)
+                self.handlers.accept(peer, call, handler)
             return
-        handler = self._handlers.get(call.endpoint)
-        if handler is None:
-            peer.connection.fail(call.id, _unknown_endpoint(call.endpoint), None)
+
+        inline = self._inline.get(endpoint)
+        if inline is None:
+            handler = self._handlers.get(endpoint)
+            if handler is None:
+                connection.fail(call.id, _unknown_endpoint(endpoint), None)
+            else:
+                self.handlers.accept(peer, call, handler)
+            return
+
+        if connection.is_blocked and connection.is_congested(call.id):
+            # Another response would only add to the backlog. `_resume` delivers the call again.
+            peer.deferred[call.id] = call
+            return
+        try:
+            body = inline(call.body, peer.node_id, DeferredResponder(self._pump, peer, call.id))
+        except Exception as error:
+            connection.fail(call.id, self._inline_error(endpoint, error), None)
         else:
-            self.handlers.accept(peer, call, handler)
+            if body is not None:  # Otherwise, the handler responds later.
+                connection.respond(call.id, body, None)
+
+    def _deny(self, peer: CallPeer, call: CallArrived, problem: str) -> None:
+        """Fail a call that its caller may not make, as unknown if the endpoint doesn't exist."""
+        tables = (self._handlers, self._inline, self.untrusted_handlers)
+        error: MicroosError
+        if any(call.endpoint in table for table in tables):
+            error = UnauthorizedError(f"{call.endpoint} {problem}")
+        else:
+            error = _unknown_endpoint(call.endpoint)
+        peer.connection.fail(call.id, error, None)
+
+    def _inline_error(self, endpoint: str, error: Exception) -> MicroosError:
+        """Return the error that the caller receives for an inline handler's exception."""
+        if isinstance(error, RemoteProtocolError):  # The request was malformed.
+            return RejectedError(str(error))
+        if isinstance(error, MicroosError):
+            return error
+        return self.handlers.remote_error(endpoint, error)
 
     # Lifecycle.
 
@@ -693,12 +724,15 @@ class CallDriver:
         """
         self.handlers.draining = True
         with self.scheduler.timeout_at(until):
-            while any(self.handlers.scopes.values()) or any(
-                peer.has_queued_responses for peer in self._all_peers()
-            ):
+            while not self._has_drained():
                 self.handlers.progressed = trio.Event()
                 await self.handlers.progressed.wait()
         self.cancel_handlers()
+
+    def _has_drained(self) -> bool:
+        if any(self.handlers.scopes.values()):
+            return False
+        return not any(peer.has_queued_responses for peer in self._all_peers())
 
     def cancel_handlers(self) -> None:
         """Cancel the handlers that `drain` waits for, and reject the calls that haven't started."""
@@ -718,7 +752,8 @@ class CallDriver:
     def queues(self, others: Iterable[CallDriver] = ()) -> tuple[QueueStatistics, ...]:
         """Return the combined statistics of this driver and those of the node's data paths."""
         drivers = [self, *others]
-        pending = max((len(p.waiting) for each in drivers for p in each._all_peers()), default=0)
+        peers = [peer for driver in drivers for peer in driver._all_peers()]
+        pending = max((len(peer.waiting) for peer in peers), default=0)
         timeouts = sum(each._queue_timeouts for each in drivers)
         rejected = sum(each.handlers.rejected_count for each in drivers)
         bound = limits.RPC_CALLS_MAX
@@ -745,6 +780,14 @@ def _unknown_endpoint(endpoint: str) -> RejectedError:
 def _caller_disconnected(id: int) -> UncertainError:
     return UncertainError(
         f"the stream is closed because call {id} was cancelled", reason="connection_lost"
+    )
+
+
+def _callee_died(name: str) -> UncertainError:
+    return UncertainError(
+        f"{name} failed before responding; the call may have been executed, so retry only if it "
+        "is idempotent",
+        reason="connection_lost",
     )
 
 

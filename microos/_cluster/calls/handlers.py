@@ -13,7 +13,7 @@ from microos._base import limits
 from microos._base.task_pool import JobRunner
 from microos._cluster.calls.call_streams import CallStreams
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
-from microos._cluster.calls.peer import CallPeer
+from microos._cluster.calls.peer import FROM_HANDLER, CallPeer
 from microos._cluster.calls.streams import ItemSender
 from microos._execution.handle import call_depth
 from microos._execution.scheduler import Cancellable, Scheduler
@@ -29,6 +29,9 @@ from microos.rpc.messages import (
 )
 
 HandlerResult = bytes | HandlerResponse | MicroosError
+
+_NO_CALL = 0
+"""The call ID of a handler that doesn't belong to a call. Real IDs start at 1."""
 
 _WITHOUT_DEPTH = (1 << DEPTH_SHIFT) - 1
 """Masks the nesting depth out of a call's flags."""
@@ -77,13 +80,13 @@ class HandlerSupervisor:
     def accept(self, peer: CallPeer, call: CallArrived, handler: Handler) -> None:
         """Start the handler of a call, or reject the call if the node is stopping."""
         if (self.draining and call.endpoint not in self.undrained) or self.workers is None:
-            load = LoadReport(self.running, 0, 1, DRAINING)
+            load = LoadReport(in_flight=self.running, service_us=0, flags=DRAINING)
             peer.connection.fail(call.id, self.rejection(call.endpoint), load)
         else:
             peer.scopes[call.id] = None
             if call.flags & STREAMS:
                 # Register the stream now, because the first pull request follows immediately.
-                peer.streams[False, call.id] = ItemSender(call.endpoint, self._scheduler)
+                peer.streams[FROM_HANDLER, call.id] = ItemSender(call.endpoint, self._scheduler)
             self.workers.start(self._handle, peer, call, handler)
 
     def start(self, endpoint: str, handler: Handler) -> None:
@@ -94,7 +97,7 @@ class HandlerSupervisor:
         """
         if self.draining or self.workers is None:
             raise self.rejection(endpoint)
-        call = CallArrived(0, endpoint, b"", inf, 1, None)  # ID 0 is reserved for internal use.
+        call = CallArrived(_NO_CALL, endpoint, body=b"", deadline=inf, attempt=1, metadata=None)
         self.workers.start(self._handle, self._nobody, call, handler)
 
     @property
@@ -104,6 +107,7 @@ class HandlerSupervisor:
 
     def running_by_service(self) -> dict[str, int]:
         """Return the number of running handlers per service, omitting idle services."""
+        # Copy the counts first, because another thread may add a service at any time.
         return dict(Counter(dict(self._running)) + Counter(dict(self._running_elsewhere)))
 
     async def _handle(
@@ -112,24 +116,19 @@ class HandlerSupervisor:
         """Run one handler, and send its result or exception to the caller."""
         started = self._scheduler.now()
         has_streams = call.flags & STREAMS
-        # If the process was stalled, this task can run before the call's deadline timer fires.
-        if call.id in peer.scopes and started < call.deadline:
-            is_congested = peer.connection.is_blocked and peer.connection.is_congested(call.id)
-            if is_congested and not has_streams:
-                del peer.scopes[call.id]
-                peer.deferred[call.id] = call
-                return
-            peer.scopes[call.id] = scope
-            depth = (call.flags >> DEPTH_SHIFT) + 1
-            call_depth.set(depth if depth < limits.RPC_DEPTHS else limits.RPC_DEPTHS - 1)
-        elif call.id:
-            peer.streams.pop((False, call.id), None)
-            return  # The call was cancelled or timed out before its handler started.
+        if call.id != _NO_CALL and not self._take_over(scope, peer, call, started):
+            return
+
         service = call.endpoint.rpartition(".")[0]
         self._running[service] += 1
         self.scopes[scope] = call.endpoint not in self.undrained
         result: HandlerResult | None = None
         try:
+            streams = self._streams.of_handler(peer, call.id) if has_streams else None
+            # An admin command doesn't act for its node's service. An untrusted peer can't shed
+            # its service by setting the flag.
+            is_command = call.flags & COMMAND and not peer.is_untrusted
+            source = "" if is_command else peer.service
             result = await handler(
                 IncomingCall(
                     call.endpoint,
@@ -140,8 +139,8 @@ class HandlerSupervisor:
                     call.metadata or NO_METADATA,
                     call.flags & _WITHOUT_DEPTH,
                     call.span,
-                    self._streams.of_handler(peer, call.id) if has_streams else None,
-                    "" if call.flags & COMMAND and not peer.is_untrusted else peer.service,
+                    streams,
+                    source,
                     call.token,
                 )
             )
@@ -152,7 +151,7 @@ class HandlerSupervisor:
         finally:
             self._running[service] -= 1
             if has_streams:
-                peer.streams.pop((False, call.id), None)
+                peer.streams.pop((FROM_HANDLER, call.id), None)
                 peer.readers.pop(call.id, None)
             is_awaited = peer.scopes.pop(call.id, None) is not None
             try:
@@ -165,11 +164,32 @@ class HandlerSupervisor:
                 if self.draining:
                     self.progressed.set()
 
+    def _take_over(self, scope: Cancellable, peer: CallPeer, call: CallArrived, now: float) -> bool:
+        """Tie an accepted call to the current task, or return False if its handler mustn't run."""
+        # The call may have been cancelled since `accept`. Check its deadline as well, because after
+        # the process has stalled, this task can run before the deadline's timer does.
+        if call.id not in peer.scopes or now >= call.deadline:
+            peer.streams.pop((FROM_HANDLER, call.id), None)
+            return False
+        is_congested = peer.connection.is_blocked and peer.connection.is_congested(call.id)
+        if is_congested and not call.flags & STREAMS:
+            # Another response would only add to the backlog. The driver delivers the call again
+            # once the caller has caught up.
+            del peer.scopes[call.id]
+            peer.deferred[call.id] = call
+            return False
+        peer.scopes[call.id] = scope
+        # The handler's own calls use the next lane, so they never wait for this call's permit.
+        depth = (call.flags >> DEPTH_SHIFT) + 1
+        call_depth.set(depth if depth < limits.RPC_DEPTHS else limits.RPC_DEPTHS - 1)
+        return True
+
     def _respond(
         self, peer: CallPeer, id: int, result: HandlerResult, running: int, started: float
     ) -> None:
-        took = int((self._scheduler.now() - started) * 1e6)
-        load = LoadReport(running, took, 1, DRAINING if self.draining else 0)
+        service_us = int((self._scheduler.now() - started) * 1e6)
+        flags = DRAINING if self.draining else 0
+        load = LoadReport(running, service_us, flags=flags)
         if isinstance(result, bytes):
             peer.connection.respond(id, result, load)
         elif isinstance(result, HandlerResponse):

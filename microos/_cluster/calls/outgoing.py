@@ -34,9 +34,12 @@ class CallerStreams(msgspec.Struct, frozen=True):
 
     @property
     def flags(self) -> int:
-        return (self.results is not None and RETURNS_ITEMS) | (
-            self.arguments is not None and TAKES_ITEMS
-        )
+        flags = 0
+        if self.results is not None:
+            flags |= RETURNS_ITEMS
+        if self.arguments is not None:
+            flags |= TAKES_ITEMS
+        return flags
 
     @property
     def have_started(self) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import count
-from math import inf
 from typing import Any
 
 import msgspec
@@ -19,6 +18,10 @@ from microos.errors import MicroosError
 from microos.rpc.core import RpcConnection
 from microos.rpc.effects import CallArrived
 from microos.rpc.reassembly import ReassemblyTotal
+
+FROM_CALLER = True
+FROM_HANDLER = False
+"""The directions of a call's two streams, as in `PullRequest.from_caller`."""
 
 
 class PendingCall(msgspec.Struct):
@@ -48,10 +51,11 @@ class CallPeer:
         self.early_store_frames: list[bytes] = []
         """Like `early`, for the store."""
         self.waiting: dict[int, PendingCall] = {}
+        """The outgoing calls that have no outcome yet, keyed by call ID."""
         self.scopes: dict[int, Cancellable | None] = {}
         """Each handler's cancel scope by call ID, or None if the handler hasn't started."""
         self.streams: dict[tuple[bool, int], ItemSender] = {}
-        """The sending ends of streams, keyed by (whether this node is the caller, call ID)."""
+        """The sending ends of streams, keyed by direction and call ID."""
         self.readers: dict[int, ItemReceiver[Any]] = {}
         """The streams that local handlers are reading, keyed by call ID."""
         self.on_sent: dict[int, Callable[[], None]] = {}
@@ -69,18 +73,21 @@ class CallPeer:
     @property
     def has_queued_responses(self) -> bool:
         """Whether a response is waiting for the link or the data connection to drain."""
+        # Other threads read this, so an attribute that may become None is only read once.
         transport = None if self.data is None else self.data.transport
         store = self.store
-        return (
-            self.connection.has_queued_responses
-            or (store is not None and store.response_bytes > 0)
-            or (transport is not None and transport.is_backlogged)
-        )
+        if self.connection.has_queued_responses:
+            return True
+        if store is not None and store.response_bytes > 0:
+            return True
+        return transport is not None and transport.is_backlogged
 
     @property
     def deadline(self) -> float:
         """When the next call or store request may expire."""
-        return min(self.connection.deadline, inf if self.store is None else self.store.deadline)
+        if self.store is None:
+            return self.connection.deadline
+        return min(self.connection.deadline, self.store.deadline)
 
     @property
     def is_idle(self) -> bool:

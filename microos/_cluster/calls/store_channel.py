@@ -89,7 +89,8 @@ class StoreChannel:
                 self._peers.send_store_request_in_node(send, done)
                 continue
             try:
-                (peer.store or self._open(peer)).request(send, done, now)
+                connection = peer.store or self._open(peer)
+                connection.request(send, done, now)
             except Exception as error:
                 self.on_error("kv", error)
                 done(RingRequestFailed(send.token, sent=False))
@@ -109,6 +110,7 @@ class StoreChannel:
         if peer.is_untrusted:
             raise RemoteProtocolError("an untrusted client can't use the STORE channel")
         connection = peer.store or self._open(peer)
+        # Hold back all writes until the last frame, so that each peer gets a single one.
         was_busy = self._is_busy
         self._is_busy = True
         try:
@@ -180,6 +182,7 @@ class StoreChannel:
             self._is_busy = False
 
     def _write(self, peer: CallPeer, connection: StoreConnection) -> None:
+        """Send a connection's frames over its data connection, the loopback or the link."""
         self._peers.wake_by(connection.deadline)
         frames = connection.take(self._now)
         try:
@@ -194,6 +197,7 @@ class StoreChannel:
         except Exception as error:
             self.on_error("kv", error)
             connection.fail_requests()  # We can't tell which frames were sent.
+        # Without a backlog, no call to `drained` will follow, so open the next window here.
         if connection.window <= 0 and not self._peers.is_backlogged(peer):
             connection.resume()
 
@@ -202,6 +206,7 @@ class StoreChannel:
     ) -> None:
         taken = self._send(peer.node_id, _CHANNEL, frames)
         if not peer.linked:
+            # The link is still being dialed, and `dial_failed` needs to know what was waiting.
             peer.early_store_frames += frames[:taken]
         for frame in frames[taken:]:
             connection.unsent(frame)

@@ -168,7 +168,7 @@ class StoreConnection:
             self._owner.dropped_count += 1
             self._report(done, RingRequestFailed(send.token, sent=False))
             return
-        if timeout_ms < 1.0:
+        if timeout_ms < 1.0:  # The peer would receive a timeout of 0.
             self._report(done, RingRequestFailed(send.token, sent=False))
             return
         if timeout_ms > TIMEOUT_MAX_MS:
@@ -180,7 +180,7 @@ class StoreConnection:
         self._pending_bytes += size
         if deadline < self.deadline:
             self.deadline = deadline
-        self._send(id, True, deadline, data)
+        self._send(id, deadline, data, is_request=True)
 
     def _finish(self, envelope: ResponseEnvelope) -> None:
         pending = self.pending.get(envelope.id)
@@ -191,6 +191,7 @@ class StoreConnection:
             check_versions(response)
         except RemoteProtocolError:
             response = None
+        # A response to a request that is still queued can't be genuine.
         if response is None or envelope.id in self._queued_requests:
             self._fail(envelope.id)
             return
@@ -199,6 +200,11 @@ class StoreConnection:
         self._report(pending.done, RingResponseReceived(pending.token, response))
 
     def _fail(self, id: int, *, was_dropped: bool = False) -> None:
+        """Fail a request, unless it already has an outcome.
+
+        Args:
+            was_dropped: Whether the request has left the queue, but certainly not this process.
+        """
         pending = self.pending.pop(id, None)
         if pending is None:
             return
@@ -244,17 +250,22 @@ class StoreConnection:
         self._add_new_deadlines()
         heap = self._deadlines
         overdue = []
-        while heap and (heap[0][0] <= now or heap[0][1] not in self.pending):
-            _, id = heappop(heap)
+        next_deadline = inf
+        while heap:
+            deadline, id = heap[0]
+            if deadline > now and id in self.pending:
+                next_deadline = deadline
+                break
+            heappop(heap)
             pending = self.pending.get(id)
             if pending is None:
-                continue
+                continue  # It has finished since it entered the heap.
             if pending.deadline <= now:
                 overdue.append(id)
-            else:  # Its response has started to arrive.
+            else:  # Its deadline has moved, because its response has started to arrive.
                 heappush(heap, (pending.deadline, id))
         # This comes first, because the callbacks may start requests with earlier deadlines.
-        self.deadline = max(heap[0][0], now + TICK) if heap else inf
+        self.deadline = max(next_deadline, now + TICK)
         self._fail_each(overdue)
 
     def _add_new_deadlines(self) -> None:
@@ -262,6 +273,7 @@ class StoreConnection:
         if len(self._deadlines) > 2 * len(self.pending):  # It mostly holds finished requests.
             self._deadlines.clear()
             self._last_id_in_heap = -1
+        # IDs increase, so the requests that the heap lacks are at the end.
         for id, pending in reversed(self.pending.items()):
             if id <= self._last_id_in_heap:
                 break
@@ -278,6 +290,7 @@ class StoreConnection:
     # Requests from the peer.
 
     def _accept(self, envelope: RequestEnvelope, length: int, now: float) -> None:
+        """Serve a request of about `length` bytes, or make it wait if responses are piling up."""
         deadline = now + envelope.timeout_ms / 1000.0
         if not self._waiting and self.response_bytes < limits.RPC_BACKLOG:
             self._serve(envelope, deadline)
@@ -297,6 +310,7 @@ class StoreConnection:
                 self._serve(envelope, deadline)
 
     def _serve(self, envelope: RequestEnvelope, deadline: float) -> None:
+        """Pass a request to the server. If that fails, tell the peer by responding with None."""
         server = self._owner.server
         respond = partial(self._respond, envelope.id, deadline)
         self.unanswered += 1
@@ -317,7 +331,7 @@ class StoreConnection:
     def _respond(self, id: int, deadline: float, response: AnyRingResponse | None) -> None:
         data = encode(ResponseEnvelope(id, response))
         self.unanswered -= 1
-        self._send(id, False, deadline, data)
+        self._send(id, deadline, data, is_request=False)
 
     # Incoming frames.
 
@@ -332,16 +346,19 @@ class StoreConnection:
             if isinstance(item, ResponseEnvelope):
                 self._finish(item)
             elif isinstance(item, RequestEnvelope):
+                # Decoding loses each message's length, so charge it an equal share of the frame.
                 self._accept(item, len(frame) // len(items), now)
             else:
                 self._receive_chunk(item, now)
 
     def _receive_chunk(self, chunk: EnvelopeChunk, now: float) -> None:
+        """Collect a large message. The peer sends one at a time, so a single buffer suffices."""
         if chunk.offset == 0:
             self._chunks = []  # The sender has withdrawn any unfinished message.
         elif not (self._chunks and chunk.follows(self._chunks[-1])):
             self._chunks = []  # A chunk was lost while the link was replaced, so this times out.
             return
+        # A request doesn't time out while its response keeps arriving.
         if not chunk.is_request and chunk.id in self.pending:
             pending = self.pending[chunk.id]
             pending.deadline = max(pending.deadline, now + TRANSFER_IDLE)
@@ -358,14 +375,16 @@ class StoreConnection:
 
     # Outgoing frames.
 
-    def _send(self, id: int, is_request: bool, deadline: float, data: bytes) -> None:
+    def _send(self, id: int, deadline: float, data: bytes, is_request: bool) -> None:
+        """Add a message to the current frame if it can leave right away, or else queue it."""
         self._owner.due[self] = None
         size = len(data) + OVERHEAD
         if size <= CHUNK and self.window > 0 and not self._small:
             self._add_to_batch(data, size)
             return
         queued = QueuedEnvelope(id, is_request, deadline, data)
-        (self._small if size <= CHUNK else self._large).append(queued)
+        queue = self._small if size <= CHUNK else self._large
+        queue.append(queued)
         if is_request:
             self._queued_requests[id] = queued
         else:
@@ -393,6 +412,7 @@ class StoreConnection:
             # Each queue gets a turn, so that neither can starve the other.
             self._dequeue_small(now())
             self._dequeue_chunk(now())
+            # Fewer responses are queued now, which may leave room for the waiting requests.
             self._serve_waiting(now())
         if self._batch:
             self._close_batch()

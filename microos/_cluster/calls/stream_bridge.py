@@ -26,7 +26,8 @@ class StreamBridge:
 
     def __init__(self, scheduler: Scheduler, streams: CallerStreams) -> None:
         self._scheduler = scheduler
-        self._arguments, self._results = streams.arguments, streams.results
+        self._arguments = streams.arguments
+        self._results = streams.results
         self._is_closed = False
         self._pull: PullFunction | None = None
         self._cancel_pull: Callable[[], None] = do_nothing
@@ -36,7 +37,9 @@ class StreamBridge:
     def streams(self) -> CallerStreams:
         """The ends to pass to the node's driver."""
         end: Any = self
-        return CallerStreams(self._arguments and end, self._results and end)
+        arguments = None if self._arguments is None else end
+        results = None if self._results is None else end
+        return CallerStreams(arguments, results)
 
     # Called in the node's thread.
 
@@ -54,8 +57,12 @@ class StreamBridge:
         self._in_path(self.close)
 
     def _in_path(self, function: Callable[..., object], *arguments: object) -> None:
-        # Once this attempt is over, the ends may already belong to the next one.
-        self._scheduler.call_threadsafe(lambda: self._is_closed or function(*arguments))
+        def run() -> None:
+            # Once this attempt is over, the ends may already belong to the next one.
+            if not self._is_closed:
+                function(*arguments)
+
+        self._scheduler.call_threadsafe(run)
 
     # Called in the data path's loop.
 
@@ -79,12 +86,14 @@ class StreamBridge:
     def _request(
         self, position: int, timeout: float, done: Callable[[Outcome], None]
     ) -> Callable[[], None]:
+        """The receiver's `PullFunction`, which has the node's thread send the request."""
+
         def start() -> None:
             if self._pull is not None:
                 self._cancel_pull = self._pull(position, timeout, partial(self._in_path, deliver))
 
         def deliver(outcome: Outcome) -> None:
-            done(outcome)
+            done(outcome)  # Look `done` up only now, because `cancel` may have replaced it.
 
         def cancel() -> None:
             # The receiver only cancels when the call is ending, so `disconnect` does the rest.

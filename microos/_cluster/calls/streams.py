@@ -182,7 +182,7 @@ class ItemSender:
         """End the stream after the items already queued, optionally with an error."""
         self._has_ended = True
         if error is not None:
-            self._failure = error_to_frame(1, error, None)
+            self._failure = error_to_frame(1, error, None)  # The consumer ignores the ID.
         self._flush()
 
     async def wait_arrived(self) -> None:
@@ -194,7 +194,8 @@ class ItemSender:
     def _flush(self) -> None:
         self._is_flush_posted = False
         if self._respond is not None and (self._waiting or self._has_ended):
-            respond, self._respond = self._respond, None
+            respond = self._respond
+            self._respond = None
             respond(self._next_batch())
 
     def pull(self, position: int, respond: Callable[[bytes], None]) -> bytes | None:
@@ -203,14 +204,18 @@ class ItemSender:
         Raises:
             RemoteProtocolError: If `position` is invalid.
         """
-        pending = len(self._sent) + self._end_is_sent
-        if position == self._position and pending:
+        unacknowledged = len(self._sent)
+        if self._end_is_sent:
+            unacknowledged += 1  # The end occupies a position, like an item.
+        if position == self._position and unacknowledged:
             return self._encode_batch()  # The previous response was lost.
-        if position != self._position + pending:
+        next_position = self._position + unacknowledged
+        if position != next_position:
             raise RemoteProtocolError(
-                f"expected stream position {self._position} or {self._position + pending}, got "
-                f"{position}"
+                f"expected stream position {self._position} or {next_position}, got {position}"
             )
+
+        # The consumer has acknowledged the previous batch.
         self._position = position
         self._sent = []
         if self._end_is_sent:
@@ -232,12 +237,8 @@ class ItemSender:
         waiting = self._waiting
         count = min(len(waiting), limits.STREAM_BATCH_ITEMS)
         if self._bytes_offered - self._bytes_sent > limits.STREAM_BATCH_BYTES:
-            size = count = 0
-            for item in waiting[: limits.STREAM_BATCH_ITEMS]:
-                size += len(item)
-                if count and size > limits.STREAM_BATCH_BYTES:
-                    break
-                count += 1
+            count = _count_fitting(waiting[: limits.STREAM_BATCH_ITEMS])
+        # Remove the items in place, because the producer's thread may be appending to the list.
         self._sent = waiting[:count]
         del waiting[:count]
         self._bytes_sent += sum(map(len, self._sent))
@@ -246,9 +247,20 @@ class ItemSender:
         return self._encode_batch()
 
     def _encode_batch(self) -> bytes:
+        # This is an `ItemBatch`. Its items are already encoded, so they only need an array header.
         items = _array_header.pack(ARRAY32, len(self._sent)) + b"".join(self._sent)
         failure = self._failure if self._end_is_sent else None
         return encode((msgspec.Raw(items), self._end_is_sent, failure))
+
+
+def _count_fitting(items: list[bytes]) -> int:
+    """Return how many of the first items fit into a batch. A large item gets a batch to itself."""
+    size = 0
+    for count, item in enumerate(items):
+        size += len(item)
+        if count > 0 and size > limits.STREAM_BATCH_BYTES:
+            return count
+    return len(items)
 
 
 class PullFunction(Protocol):
@@ -312,6 +324,7 @@ class ItemReceiver(Handle, Generic[T]):
         self._error: Exception | None = None
         """The error to raise after the last item."""
         self._seen = (0, 0)
+        """The position and the amount of unread data at the last progress check."""
         self._seen_at = 0.0
         """The time at which `_seen` last changed, used to enforce the idle timeout."""
 
@@ -326,7 +339,8 @@ class ItemReceiver(Handle, Generic[T]):
         Args:
             end_call: Fails the main call with an error from this stream.
         """
-        self._pull, self._end_call = pull, end_call
+        self._pull = pull
+        self._end_call = end_call
         self._seen_at = self.scheduler.now()
         self._check_progress()
         self._request()
@@ -342,7 +356,8 @@ class ItemReceiver(Handle, Generic[T]):
         """End the stream after the buffered items, optionally with an error."""
         self.disconnect()
         if not self._is_over:
-            self._is_over, self._error = True, error
+            self._is_over = True
+            self._error = error
             self._changed.unpark_all()
 
     # Iteration.
@@ -359,7 +374,9 @@ class ItemReceiver(Handle, Generic[T]):
                 the failure have been returned.
         """
         item = self.take()
-        return self.decode(await self.receive() if item is None else item)
+        if item is None:
+            item = await self.receive()
+        return self.decode(item)
 
     def take(self) -> msgspec.Raw | None:
         """Return the next encoded item, or None if the reader must use `receive`. Thread-safe."""
@@ -371,7 +388,8 @@ class ItemReceiver(Handle, Generic[T]):
             # The item stays in the buffer during the wait, so a cancellation can't lose it.
             await self.scheduler.enter(self._wait_readable())
             self._slice_ends = self.scheduler.now() + TIME_SLICE
-            for item in self._items:
+            item = next(self._items, None)
+            if item is not None:  # Otherwise, another reader was faster.
                 return item
 
     def decode(self, item: msgspec.Raw) -> T:
@@ -393,7 +411,8 @@ class ItemReceiver(Handle, Generic[T]):
             await self.scheduler.checkpoint()
         while not length_hint(self._items):
             if self._batch is not None:
-                batch, self._batch = self._batch, None
+                batch = self._batch
+                self._batch = None
                 self._open_batch(batch)
             elif self._is_over:
                 raise self._error or StopAsyncIteration
@@ -402,7 +421,8 @@ class ItemReceiver(Handle, Generic[T]):
 
     def close(self) -> None:
         """End the stream, and discard the unread items and any error."""
-        self._items, self._batch = iter(()), None
+        self._items = iter(())
+        self._batch = None
         self.end()
         self._error = None
 
@@ -414,19 +434,24 @@ class ItemReceiver(Handle, Generic[T]):
             self._abort(error)
             return
         self._items = iter(items)
-        self._position += len(items) + is_last
+        self._position += len(items)
+        if is_last:
+            self._position += 1
         if is_last and not self._at_caller:
-            self.end(None if failure is None else mark_as_request_error(frame_to_error(failure)))
+            cause = None if failure is None else mark_as_request_error(frame_to_error(failure))
+            self.end(cause)
         else:
+            # After the last batch, this request acknowledges the end, which the handler waits for.
             self._request()
 
     def _abort(self, error: MicroosError) -> None:
         """Discard the unread items, and make every later read raise `error`."""
-        self._items, self._batch = iter(()), None
+        self._items = iter(())
+        self._batch = None
         if self._at_caller and self._pull is not None:
             self._end_call(error)
         self.end(error)
-        self._error = error
+        self._error = error  # `end` does nothing if the stream was already over.
 
     def _wrong_type(self, number: int, error: Exception) -> MicroosError:
         declared = type_name(self._of)
@@ -457,6 +482,7 @@ class ItemReceiver(Handle, Generic[T]):
             self._cancel_request = do_nothing
             self._is_pulling = True
             cancel = self._pull(self._position, PULL_TIMEOUT.delay(self._timeouts), self._received)
+            # If the request has already failed, `_cancel_request` now belongs to the retry's timer.
             if self._is_pulling:
                 self._cancel_request = cancel
 
@@ -469,6 +495,7 @@ class ItemReceiver(Handle, Generic[T]):
             self._batch = outcome.body
             self._changed.unpark_all()
         elif isinstance(outcome, RejectedError):
+            # The producer no longer knows the stream, so repeating the request can't help.
             error = UncertainError(
                 f"{self._endpoint}: the stream was interrupted because its connection was lost; "
                 "the handler may have been executed, so retry the call only if it is idempotent",
@@ -485,10 +512,14 @@ class ItemReceiver(Handle, Generic[T]):
     def _check_progress(self) -> None:
         """Enforce the idle timeout, rescheduling this check while the main call is in flight."""
         now = self.scheduler.now()
-        left = length_hint(self._items) + (self._batch is not None)
-        seen = (self._position, left)
-        if seen != self._seen or not left:
-            self._seen, self._seen_at = seen, now
+        unread = length_hint(self._items)
+        if self._batch is not None:
+            unread += 1
+        progress = (self._position, unread)
+        # A reader with nothing to read is waiting for the producer, so it doesn't count as idle.
+        if progress != self._seen or not unread:
+            self._seen = progress
+            self._seen_at = now
         elif now - self._seen_at >= self._idle:
             reader = "caller" if self._at_caller else "handler"
             error = UncertainError(

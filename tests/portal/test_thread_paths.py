@@ -1,0 +1,87 @@
+"""Which data paths return to the pool that threads borrow from."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from microos._base.callbacks import do_nothing
+from microos._base.clock import SystemClock
+from microos._execution.scheduler import Scheduler
+from microos._execution.thread_paths import ThreadPaths
+from microos.errors import UnavailableError
+
+
+class FakePath:
+    """A data path without any connections."""
+
+    has_outgoing_calls = False
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        self.is_closed = False
+
+    def close_sockets(self) -> None:
+        pass
+
+    def close(self) -> None:
+        self.is_closed = True
+
+
+class FakeRegistry:
+    """Opens a `FakePath` whenever the pool asks for one."""
+
+    def __init__(self) -> None:
+        self.open: dict[Any, None] = {}
+        self.on_error: Callable[..., None] = do_nothing
+
+    def can_grow(self) -> bool:
+        return True
+
+    def open_path(self, scheduler: Scheduler, on_error: object) -> FakePath:
+        path = FakePath(scheduler)
+        self.open[path] = None
+        return path
+
+
+@pytest.fixture
+def pool() -> Iterator[ThreadPaths]:
+    portal: Any = SimpleNamespace(post=do_nothing)
+    pool = ThreadPaths(FakeRegistry(), portal, SystemClock())
+    yield pool
+    pool.close()
+
+
+def borrow_and_raise(pool: ThreadPaths, error: BaseException) -> FakePath:
+    """Run an operation that raises `error`, and return the path that it ran on."""
+    borrowed = []
+
+    async def operation(path: FakePath) -> None:
+        borrowed.append(path)
+        raise error
+
+    with pytest.raises(type(error)):
+        pool.run(operation, ()).send(None)
+    return borrowed[0]
+
+
+def test_a_path_is_reused_after_an_operation_has_failed(pool: ThreadPaths) -> None:
+    first = borrow_and_raise(pool, UnavailableError("no instance"))
+    second = borrow_and_raise(pool, UnavailableError("no instance"))
+
+    assert second is first
+    assert not first.is_closed
+
+
+@pytest.mark.parametrize("from_signal_handler", [KeyboardInterrupt, TimeoutError])
+def test_a_path_that_a_signal_interrupted_is_closed_and_never_reused(
+    pool: ThreadPaths, from_signal_handler: type[BaseException]
+) -> None:
+    interrupted = borrow_and_raise(pool, from_signal_handler())
+    following = borrow_and_raise(pool, UnavailableError("no instance"))
+
+    assert interrupted.is_closed
+    assert following is not interrupted
