@@ -102,3 +102,13 @@ def test_event_that_readers_could_not_decode_is_rejected(fields: dict[str, objec
     log = Log()
     assert isinstance(log.publish(**fields), CommandRejected)
     assert log.state_machine.last == 0
+
+
+def test_positions_increase_even_if_a_command_has_more_events_than_log_entries() -> None:
+    log = Log()
+
+    batch = log.apply(PublishEvents((encode(RECORD),) * 3))
+    single = log.publish()
+
+    assert batch == PublishResult((FIRST, FIRST + 1, FIRST + 2))
+    assert single == PublishResult((FIRST + 3,))
