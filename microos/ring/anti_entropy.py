@@ -55,7 +55,8 @@ from microos.ring.slot_transfer import (
 from microos.ring.store import TOMBSTONE_SHARE
 from microos.settings import KvSettings
 
-TRANSFERS_MIN, TRANSFERS_MAX = 4, 64
+TRANSFERS_MIN = 4
+TRANSFERS_MAX = 64
 """The bounds on the number of concurrent slot transfers."""
 
 PAGES_IN_FLIGHT = 16
@@ -82,11 +83,11 @@ TRANSFER_BURST = 0.1
 PURGE_INTERVAL = 0.25
 """Seconds between scans for tombstones to purge."""
 
-PURGE_SLOTS, PURGE_SLOTS_MAX = 16, 64
-"""The number of slots scanned for tombstones per interval under normal conditions and under memory
-pressure, respectively. Under severe memory pressure, `PURGE_SLOTS_MAX` is multiplied by a factor of
-up to four. Scanning takes about 50 ns per entry.
-"""
+PURGE_SLOTS = 16
+"""The number of slots scanned for tombstones per interval. Scanning takes about 50 ns per entry."""
+
+PURGE_SLOTS_MAX = 64
+"""The same under memory pressure. Severe pressure multiplies it by a factor of up to four."""
 
 LEAVING_GRACE = 0.2
 """Seconds for which a draining node retains the data of a slot that it no longer owns."""
@@ -96,7 +97,9 @@ class ReplicaFill(msgspec.Struct):
     """The progress of bringing one replica into sync."""
 
     position: int
+    """The revision of the slot's last change, which a source must have seen in order to count."""
     since: float
+    """When the fill started."""
     unconfirmed: dict[bytes, None]
     """Local entries at or below the GC watermark that no in-sync source has listed yet."""
     counted: dict[ReplicaOwner, None] = {}
@@ -112,11 +115,25 @@ class AntiEntropy:
         self.context = context
         self.replica = context.replica
         self._settings = settings
-        self._drop_grace = settings.drop_grace
-        """Seconds for which this node retains the data of a slot that it no longer owns."""
+
+        # Filling.
         self._fills: dict[int, ReplicaFill] = {}
+        self._fill_at = inf
+        self._full_at = -inf
+        """The time at which filling a replica last failed for lack of memory."""
+        self._out_of_memory_slots: dict[int, None] = {}
+        """Slots whose replica couldn't be filled because the store ran out of memory."""
+        self.entries_filled = 0
+        """The number of entries copied into filling replicas, used to detect progress."""
+
+        # Comparing digests.
         self._comparing: dict[ReplicaOwner, None] = {}
         """Owners with a digest comparison in flight."""
+        self._last_compared = context.replica.me
+        """The owner that the most recent periodic digest comparison was sent to."""
+        self._compare_at = now + self._compare_delay()
+
+        # Transfers and their flow control.
         self._transfers: deque[SlotTransfer] = deque()
         """Transfers that are waiting to start."""
         self._busy_slots: dict[int, None] = {}
@@ -124,31 +141,27 @@ class AntiEntropy:
         self._running = 0
         self._pacers: dict[ReplicaOwner, TransferPacer] = {}
         """The flow control for each owner, until no transfers are left."""
-        self._foreign: dict[int, float] = {}
-        """The earliest time to drop each slot that this node stores but no longer owns."""
-        self._drop_at = inf
-        self._last_compared = context.replica.me
-        """The owner that the most recent periodic digest comparison was sent to."""
-        self._purging: dict[int, None] = {}
-        """Slots with a purge in progress."""
-        self._last_searched = -1
-        """The slot most recently scanned for purgeable tombstones."""
-        self._fill_at = inf
-        self._compare_at = now + self._compare_delay()
-        self._purge_at = now + PURGE_INTERVAL
         self._rate_limit_until = now
         """When the data fetched so far would have finished arriving at the permitted rate."""
         self._throttled: deque[SlotPull] = deque()
         """Slot transfers that are delayed by the rate limit."""
         self._page_load = 1.0
         """The recent peak size of a transfer request, in full pages. It decays over time."""
-        self._full_at = -inf
-        """The time at which filling a replica last failed for lack of memory."""
-        self._out_of_memory_slots: dict[int, None] = {}
-        """Slots whose replica couldn't be filled because the store ran out of memory."""
         self.bytes_pulled = 0
-        self.entries_filled = 0
-        """The number of entries copied into filling replicas, used to detect progress."""
+
+        # Handing over.
+        self._drop_grace = settings.drop_grace
+        """Seconds for which this node retains the data of a slot that it no longer owns."""
+        self._foreign: dict[int, float] = {}
+        """The earliest time to drop each slot that this node stores but no longer owns."""
+        self._drop_at = inf
+
+        # Purging tombstones.
+        self._purging: dict[int, None] = {}
+        """Slots with a purge in progress."""
+        self._last_searched = -1
+        """The slot most recently scanned for purgeable tombstones."""
+        self._purge_at = now + PURGE_INTERVAL
 
     @property
     def deadline(self) -> float:
@@ -185,16 +198,20 @@ class AntiEntropy:
         If this node is filling the slot, the slot isn't considered stuck until all reachable source
         replicas have been merged.
         """
-        ring, fill = self.replica.ring, self._fills.get(slot)
+        ring = self.replica.ring
         if len(ring.replica_sets[slot]) == 1:
             return False
         members = [member.owner for member in ring.members]
         current = ring.current(slot)
         sources = [owner for owner in current if owner not in ring.decommissioned]
         reachable = [owner for owner in sources if owner in members or self.context.is_up(owner)]
-        return len(reachable) < min(sources_needed(len(current)), len(sources)) and (
-            fill is None or all(o in fill.merged or o == self.replica.me for o in reachable)
-        )
+        needed = min(sources_needed(len(current)), len(sources))
+        if len(reachable) >= needed:
+            return False
+        fill = self._fills.get(slot)
+        if fill is None:
+            return True
+        return all(owner in fill.merged or owner == self.replica.me for owner in reachable)
 
     def shorten_grace(self, now: float) -> None:
         """Shorten the grace period for handing over unowned slots, because this node is leaving."""
@@ -209,6 +226,8 @@ class AntiEntropy:
         """React to a ring change that affects the given slots."""
         replica = self.replica
         for slot in changed:
+            # A fill starts over, because its sources may have acknowledged more writes before
+            # they saw this change.
             self._fills.pop(slot, None)
             self._out_of_memory_slots.pop(slot, None)
             if replica.ring.replica_sets[slot] and self._needs_fill(slot):
@@ -237,7 +256,8 @@ class AntiEntropy:
     def raise_gc_watermark(self, slot: int, gc_watermark: bytes) -> None:
         """Adopt another replica's GC watermark if it is higher."""
         fill = self._fills.get(slot)
-        if self.replica.store.raise_gc_watermark(slot, gc_watermark) and fill is not None:
+        has_risen = self.replica.store.raise_gc_watermark(slot, gc_watermark)
+        if has_risen and fill is not None:
             # Entries with versions between the old and new GC watermarks may have been deleted, and
             # the source replicas merged so far weren't asked to confirm that those entries still
             # exist.
@@ -259,12 +279,12 @@ class AntiEntropy:
 
     def _update_foreign(self, now: float) -> None:
         """Find the stored slots that this node doesn't own, and schedule their handover."""
-        all_owners, me = self.replica.ring.all_owners, self.replica.me
-        grace = now + self._drop_grace
-        stored_slots = self.replica.store.slots()
-        self._foreign = {
-            s: self._foreign.get(s, grace) for s in stored_slots if me not in all_owners[s]
-        }
+        all_owners = self.replica.ring.all_owners
+        me = self.replica.me
+        unowned = [slot for slot in self.replica.store.slots() if me not in all_owners[slot]]
+        # A slot that was already scheduled keeps its time.
+        grace_ends_at = now + self._drop_grace
+        self._foreign = {slot: self._foreign.get(slot, grace_ends_at) for slot in unowned}
         self._drop_at = min(self._foreign.values(), default=inf)
 
     def wake(self, now: float) -> None:
@@ -279,12 +299,7 @@ class AntiEntropy:
             self._compare_with_next()
             self._update_foreign(now)
         if now >= self._drop_at:
-            self._update_foreign(now)
-            for slot, drop_at in list(self._foreign.items()):
-                if now >= drop_at:
-                    self._foreign[slot] = now + self._drop_grace
-                    self._begin_handover(slot)
-            self._drop_at = min(self._foreign.values(), default=inf)
+            self._begin_due_handovers(now)
         if now >= self._purge_at:
             self._purge_at = now + PURGE_INTERVAL
             self._purge_some(now)
@@ -293,77 +308,101 @@ class AntiEntropy:
 
     def _sources(self, slot: int) -> list[ReplicaOwner]:
         """Return the owners that this replica can be filled from."""
-        ring, me = self.replica.ring, self.replica.me
-        return [o for o in ring.current(slot) if o != me and o not in ring.decommissioned]
+        ring = self.replica.ring
+        me = self.replica.me
+        return [
+            owner
+            for owner in ring.current(slot)
+            if owner != me and owner not in ring.decommissioned
+        ]
 
     def _check_fill(self, slot: int, now: float) -> None:
         """Mark the replica as in sync if enough sources have been merged into it."""
         fill = self._fills.get(slot)
         if fill is None:
             return
-        ring, me = self.replica.ring, self.replica.me
-        current = ring.current(slot)
-        # This runs for every filling slot ten times per second, and usually ends in this loop.
-        missing = []
-        for owner in current:
+        ring = self.replica.ring
+        me = self.replica.me
+        # For a while, wait for every source that is up, even if fewer would do. This runs for
+        # every filling slot ten times per second, and usually ends in this loop.
+        uncounted = []
+        for owner in ring.current(slot):
             if owner == me or owner in fill.counted or owner in ring.decommissioned:
                 continue
             if now < fill.since + EXTRA_SOURCES_WAIT and self.context.is_up(owner):
                 return
-            missing.append(owner)
-        live = [owner for owner in current if owner not in ring.decommissioned]
-        is_own_source = me in live and slot in self.replica.synced
-        if not is_own_source and me in live and len(ring.replica_sets[slot]) == 1:
-            live.remove(me)  # The replica being filled can't be its own source.
-        needed = min(sources_needed(len(current)), len(live))
-        # Once all live source replicas have been merged, there is nothing left to fetch, even if
-        # none of them is in sync.
-        enough = len(fill.counted) + is_own_source >= needed
-        if not enough and any(o not in fill.merged for o in missing):
+            uncounted.append(owner)
+
+        # Once all sources have been merged, there is nothing left to fetch, even if too few of them
+        # are in sync. Only enough in-sync sources can prove that an entry was deleted, though.
+        has_enough_sources = self._has_enough_sources(slot, fill)
+        has_merged_all = all(owner in fill.merged for owner in uncounted)
+        if not (has_enough_sources or has_merged_all):
             return
+        if has_enough_sources:
+            self._drop_unconfirmed(slot, fill)
         del self._fills[slot]
         self._out_of_memory_slots.pop(slot, None)
-        if enough:
-            self._drop_unconfirmed(slot, fill)
         self.replica.mark_in_sync(slot)
+
+    def _has_enough_sources(self, slot: int, fill: ReplicaFill) -> bool:
+        """Return whether the counted sources have every acknowledged write that has survived."""
+        ring = self.replica.ring
+        me = self.replica.me
+        current = ring.current(slot)
+        live = [owner for owner in current if owner not in ring.decommissioned]
+        counted = len(fill.counted)
+        if me in live:
+            if slot in self.replica.synced:
+                counted += 1  # As a current owner that is in sync, we are a source ourselves.
+            elif len(ring.replica_sets[slot]) == 1:
+                live.remove(me)  # The replica being filled can't be its own source.
+        needed = min(sources_needed(len(current)), len(live))
+        return counted >= needed
 
     def _drop_unconfirmed(self, slot: int, fill: ReplicaFill) -> None:
         """Drop the entries that no source confirmed, unless they have since been overwritten."""
         store = self.replica.store
         for name in fill.unconfirmed:
-            entry = store.get(slot, name, 0)
+            entry = store.get(slot, name, now=0)
             if entry is not None and self.replica.is_too_old(slot, entry):
                 store.forget(slot, name)
 
     def _compare_with_sources(self, now: float) -> None:
         """Compare each filling replica with the sources that it hasn't merged yet."""
-        digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
-        is_backing_off = now < self._full_at + OUT_OF_MEMORY_RETRY_DELAY
         ring = self.replica.ring
-        available = {
-            owner
-            for owner in ring.holdings
-            if owner != self.replica.me
-            and owner not in ring.decommissioned
-            and owner not in self._comparing
-            and self.context.is_up(owner)
-        }
+        available = {owner for owner in ring.holdings if self._is_available_source(owner)}
+        is_backing_off = now < self._full_at + OUT_OF_MEMORY_RETRY_DELAY
+        # One request to each owner covers all the slots that it is a source for.
+        digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
         for slot, fill in self._fills.items():
             if slot in self._busy_slots or (is_backing_off and slot in self._out_of_memory_slots):
                 continue
             for owner in ring.current(slot):
                 if owner in available and owner not in fill.merged:
-                    digests_by_owner.setdefault(owner, {})[slot] = self.replica.store.digest(slot)
+                    digests = digests_by_owner.setdefault(owner, {})
+                    digests[slot] = self.replica.store.digest(slot)
         for owner, digests in digests_by_owner.items():
             self._compare(owner, digests)
+
         if self._fills:
             self._fill_at = min(self._fill_at, now + FILL_RETRY_DELAY)
-            for slot in list(self._fills):
-                self._check_fill(slot, now)
+        # A fill can also complete without a response, when its wait for extra sources ends.
+        for slot in list(self._fills):
+            self._check_fill(slot, now)
+
+    def _is_available_source(self, owner: ReplicaOwner) -> bool:
+        return (
+            owner != self.replica.me
+            and owner not in self.replica.ring.decommissioned
+            and owner not in self._comparing
+            and self.context.is_up(owner)
+        )
 
     def _compare(self, owner: ReplicaOwner, digests: dict[int, int]) -> None:
         self._comparing[owner] = None
-        revision, stamp = self.replica.ring.revision, self.context.stamp()
+        revision = self.replica.ring.revision
+        stamp = self.context.stamp()
         self.context.send_background_request(
             self, owner, CompareDigestsRequest(owner.boot, revision, stamp, tuple(digests.items()))
         )
@@ -377,9 +416,11 @@ class AntiEntropy:
             return
         unsynced = dict.fromkeys(response.unsynced)
         for slot in response.equal:
-            if slot not in unsynced:
-                self.confirm(slot, None)
-            self.count_source(slot, owner, response.revision, slot not in unsynced, now)
+            # Equal digests mean that we already have everything that this owner has.
+            is_in_sync = slot not in unsynced
+            if is_in_sync:
+                self.confirm(slot, names=None)
+            self.count_source(slot, owner, response.revision, is_in_sync, now)
         for slot in response.different:
             self._pull(slot, owner)
         self._begin_transfers()
@@ -424,7 +465,9 @@ class AntiEntropy:
 
     def _measure_page(self, entries: int, size: int) -> None:
         load = max(entries / limits.KV_PAGE_NAMES, size / limits.KV_PAGE_BYTES)
-        self._page_load = max(load, 0.9 * self._page_load, PAGES_IN_FLIGHT / TRANSFERS_MAX)
+        # The lower bound keeps the number of concurrent transfers within `TRANSFERS_MAX`.
+        load_min = PAGES_IN_FLIGHT / TRANSFERS_MAX
+        self._page_load = max(load, 0.9 * self._page_load, load_min)
 
     def _begin_transfers(self) -> None:
         window = max(TRANSFERS_MIN, int(PAGES_IN_FLIGHT / self._page_load))
@@ -479,7 +522,8 @@ class AntiEntropy:
         This exchange is needed only in the first ring epoch, because owners that join later
         synchronize their clocks while filling their replicas. See `transit.py`.
         """
-        ring, me = self.replica.ring, self.replica.me
+        ring = self.replica.ring
+        me = self.replica.me
         if ring.number == 1 and me in ring.holdings:
             for owner in ring.holdings:
                 if owner != me:
@@ -487,34 +531,35 @@ class AntiEntropy:
 
     def _compare_with_next(self) -> None:
         """Compare all settled slots shared with the next owner in round-robin order."""
-        ring, me, replica = self.replica.ring, self.replica.me, self.replica
-        settled = {
-            slot
-            for slot in ring.slots_of(me)
-            if slot in replica.synced and len(ring.replica_sets[slot]) == 1
-        }
-        owners = sorted(
-            owner
-            for owner, slots in ring.holdings.items()
-            if owner != me and self.context.is_up(owner) and not settled.isdisjoint(slots)
-        )
-        if not owners:
+        ring = self.replica.ring
+        my_slots = ring.slots_of(self.replica.me)
+        settled = set(filter(self._is_settled_and_synced, my_slots))
+        peer = self._next_peer(settled)
+        if peer is None:
             return
-        owner = next((o for o in owners if o > self._last_compared), owners[0])
-        self._last_compared = owner
-        if owner not in self._comparing:
-            shared = [slot for slot in ring.slots_of(owner) if slot in settled]
-            self._compare(owner, {slot: replica.store.digest(slot) for slot in shared})
+        self._last_compared = peer
+        if peer not in self._comparing:
+            shared = [slot for slot in ring.slots_of(peer) if slot in settled]
+            self._compare(peer, {slot: self.replica.store.digest(slot) for slot in shared})
+
+    def _next_peer(self, slots: set[int]) -> ReplicaOwner | None:
+        """Return the live owner whose turn it is, among those that share one of these slots."""
+        peers = []
+        for owner, held_slots in self.replica.ring.holdings.items():
+            is_live_peer = owner != self.replica.me and self.context.is_up(owner)
+            if is_live_peer and not slots.isdisjoint(held_slots):
+                peers.append(owner)
+        # After the last peer, start again with the first.
+        later_peers = [owner for owner in peers if owner > self._last_compared]
+        return min(later_peers or peers, default=None)
+
+    def _is_settled_and_synced(self, slot: int) -> bool:
+        return slot in self.replica.synced and len(self.replica.ring.replica_sets[slot]) == 1
 
     def pull_different(self, owner: ReplicaOwner, slots: Iterable[int]) -> None:
         """Pull the slots that a peer reported as different, since it may hold newer entries."""
-        ring = self.replica.ring
         for slot in slots:
-            if (
-                slot in self.replica.synced
-                and len(ring.replica_sets[slot]) == 1
-                and owner in ring.replica_sets[slot][0]
-            ):
+            if self._is_settled_and_synced(slot) and owner in self.replica.ring.current(slot):
                 self._pull(slot, owner)
         self._begin_transfers()
 
@@ -525,11 +570,20 @@ class AntiEntropy:
 
     # Slot handover.
 
+    def _begin_due_handovers(self, now: float) -> None:
+        self._update_foreign(now)
+        for slot, drop_at in list(self._foreign.items()):
+            if now >= drop_at:
+                # Schedule the next attempt right away, in case this one fails.
+                self._foreign[slot] = now + self._drop_grace
+                self._begin_handover(slot)
+        self._drop_at = min(self._foreign.values(), default=inf)
+
     def _begin_handover(self, slot: int) -> None:
         """Start handing over a slot that this node no longer owns."""
         if slot in self._busy_slots:
             return
-        owners = [o for o in self.replica.ring.current(slot) if self.context.is_up(o)]
+        owners = [owner for owner in self.replica.ring.current(slot) if self.context.is_up(owner)]
         if owners:
             self._busy_slots[slot] = None
             self._transfers.append(SlotHandover(self, slot, self.context.random.choice(owners)))
@@ -538,7 +592,8 @@ class AntiEntropy:
     def drop_slot(self, slot: int) -> None:
         """Drop a slot that has been handed over, unless this node has since regained it."""
         if self.replica.me not in self.replica.ring.all_owners[slot]:
-            self._measure_page(self.replica.store.drop(slot), 0)
+            dropped = self.replica.store.drop(slot)
+            self._measure_page(entries=dropped, size=0)
             self._foreign.pop(slot, None)
 
     # Tombstone garbage collection.
@@ -546,38 +601,44 @@ class AntiEntropy:
     def _purge_some(self, now: float) -> None:
         """Start purging the next few slots that have tombstones."""
         store = self.replica.store
+        # The pressure exceeds 1 if the tombstones use more than their share of the memory.
         pressure = store.tombstone_size * TOMBSTONE_SHARE / store.size_max
+        count = PURGE_SLOTS
+        if pressure > 1.0:
+            # Scan more slots under memory pressure, since eviction creates tombstones quickly.
+            count = int(PURGE_SLOTS_MAX * min(pressure, 4.0))
+        # Continue after the slot at which the previous scan stopped, and wrap around.
         slots = sorted(store.tombstones)
-        first = bisect_right(slots, self._last_searched)
-        # Scan more slots under memory pressure, since eviction creates tombstones quickly.
-        count = int(PURGE_SLOTS_MAX * min(pressure, 4.0)) if pressure > 1.0 else PURGE_SLOTS
-        for slot in (slots[first:] + slots[:first])[:count]:
+        start = bisect_right(slots, self._last_searched)
+        rotated = slots[start:] + slots[:start]
+        for slot in rotated[:count]:
             self._last_searched = slot
             if slot not in self._purging:
                 self._purge(slot, pressure, now)
 
     def _purge(self, slot: int, pressure: float, now: float) -> None:
-        replica, store = self.replica, self.replica.store
-        replica_sets = replica.ring.replica_sets[slot]
-        if (
-            len(replica_sets) != 1
-            or slot not in replica.synced
-            or not all(map(self.context.is_up, replica_sets[0]))
-        ):
+        """Start purging a slot's old tombstones, if that is possible and it is this node's turn."""
+        replica = self.replica
+        owners = replica.ring.current(slot)
+        # Every owner has to store the tombstones first, so don't try unless all of them can.
+        if not self._is_settled_and_synced(slot) or not all(map(self.context.is_up, owners)):
             return
         # Normally, only the slot's primary owner initiates a tombstone purge. The other owners take
         # over at progressively higher levels of memory pressure.
-        rank = replica_sets[0].index(replica.me)
-        if rank and pressure <= rank + 1:
+        rank = owners.index(replica.me)
+        if rank > 0 and pressure <= rank + 1:
             return
+
         age = self._settings.tombstone_window
         if pressure > 1.0:
             age = min(age, self._settings.drop_grace / pressure)
-        stamp = replica.stamps.peek(now) - (int(age * 1000.0) << COUNTER_BITS)
-        old = store.old_tombstones(slot, version_bytes(max(0, stamp), 0))
-        if old:
+        # A tombstone's age follows from the timestamp in its version.
+        cutoff_stamp = replica.stamps.peek(now) - (int(age * 1000.0) << COUNTER_BITS)
+        cutoff = version_bytes(max(0, cutoff_stamp), writer=0)
+        tombstones = replica.store.old_tombstones(slot, before=cutoff)
+        if tombstones:
             self._purging[slot] = None
-            TombstonePurge(self, slot, replica_sets[0], old[: limits.KV_PAGE_NAMES]).begin()
+            TombstonePurge(self, slot, owners, tombstones[: limits.KV_PAGE_NAMES]).begin()
 
     def purge_ended(self, slot: int) -> None:
         """Record that a purge has finished, successfully or not."""

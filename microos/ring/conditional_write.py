@@ -99,11 +99,13 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     """Whether the operation has finished and is only reserving the front of the key's queue."""
     earlier_read: ConditionalWrite | None = None
     """The read that started this update, whose ballot may be reusable."""
-    _found: dict[ReplicaOwner, bytes] = field(default_factory=dict)
+    _entries: dict[ReplicaOwner, bytes] = field(default_factory=dict)
+    """The entries that in-sync owners returned in the prepare phase."""
     _spare: tuple[ReplicaOwner, ...] = ()
     """The live owners that haven't been sent the prepare request."""
     _ballot: bytes = NO_VERSION
     _accepting: bytes | None = None
+    """The entry that the accept phase is writing, or None during the prepare phase."""
     _acks: int = 0
     """The number of owners that have, or may have, stored the entry being accepted."""
     _outcome: object = None
@@ -111,15 +113,25 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     _tried_ballots: dict[bytes, None] = field(default_factory=dict)
     """Ballots under which an owner may have stored the caller's write."""
     _conflicts: int = 0
-    _restart: tuple[int, float] = (-1, 0.0)
-    """The last phase in which an owner rejected the ballot, and when to abandon that phase."""
-    _full: dict[ReplicaOwner, None] = field(default_factory=dict)
+    _rejected_generation: int = -1
+    """The last phase in which an owner rejected the ballot."""
+    _restart_at: float = 0.0
+    """When to abandon that phase."""
+    _full_owners: dict[ReplicaOwner, None] = field(default_factory=dict)
     """Owners that rejected the entry because they are out of memory."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.entry is not None:
             self.entry = self._from_wire(self.entry)
+
+    def needs_hold(self, result: object) -> bool:
+        """Return whether this is the read that starts an update, and it has just succeeded."""
+        return bool(self.updater) and not self.is_held and not isinstance(result, MicroosError)
+
+    def is_held_for(self, node_id: NodeId | None) -> bool:
+        """Return whether this operation reserves the front of the queue for a node's update."""
+        return self.is_held and self.updater == node_id
 
     def hold(self, now: float) -> None:
         """Reserve the front of the key's queue for `UPDATE_HOLD` seconds after completing."""
@@ -128,18 +140,22 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self.deadline = self.wake_at = now + UPDATE_HOLD
 
     def _begin(self, now: float) -> None:
-        read, self.earlier_read = self.earlier_read, None
+        read = self.earlier_read
+        self.earlier_read = None
         if read is not None and self._can_reuse_ballot(read):
-            self._ballot, self._found = read._ballot, read._found
-            self._decide(now)
+            # The update's read has already run the prepare phase for us.
+            self._ballot = read._ballot
+            self._entries = read._entries
+            self._decide()
             return
-        self._found.clear()
+        self._entries.clear()
         self._accepting = None
         up = self._start_votes(self.context.ring.replica_sets[self.slot])
         if not self.votes.possible:
             self._give_up(now)
             return
         self._ballot = version_bytes(self.context.stamps.next(now), self.context.writer)
+        # Prepare at a quorum only, and keep the other owners in reserve in case it is slow.
         self._spare = self.context.spare_owners(self.slot)
         if self._spare:
             self._wake_by(now + self.context.hedge_delay)
@@ -150,7 +166,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self._spare = ()
 
     def _send_to_spare(self) -> None:
-        spare, self._spare = self._spare, ()
+        spare = self._spare
+        self._spare = ()
         self._send_to_all(spare)
 
     def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
@@ -173,44 +190,55 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self.entry is not None
             and read._accepting is None
             and self.context.ring.positions[self.slot] <= read.revision
-            and self._conflict(newest_of(read._found.values())) is None
+            and self._conflict(newest_of(read._entries.values())) is None
         )
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
-        boot, revision, entry = owner.boot, self.revision, self._accepting
+        boot = owner.boot
+        revision = self.revision
+        entry = self._accepting
         if entry is None:
             return PaxosPrepare(boot, revision, stamp, self.slot, self.name, self._ballot)
         return PaxosAccept(boot, revision, stamp, self.slot, self.name, self._to_wire(entry))
 
     def _mark_sent(self) -> None:
-        self._acks += self._accepting is not None
+        if self._accepting is not None:
+            self._acks += 1
 
     def _on_response(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         code = response.code
         if code & ReplicaCode.BEHIND:
             self._schedule_retry(owner, now)
-        elif code & (ReplicaCode.REJECTED | ReplicaCode.FULL):
-            if code & ReplicaCode.REJECTED:
-                at = now + max(REJECTED_BALLOT_WAIT, 2 * self.context.hedge_delay)
-                self._restart = self.generation, at
-                self._wake_by(at)
-            else:
-                self._full[owner] = None
+        elif code & ReplicaCode.REJECTED:
+            # The other owners may still form a quorum, but don't wait for them indefinitely.
+            self._rejected_generation = self.generation
+            self._restart_at = now + max(REJECTED_BALLOT_WAIT, 2 * self.context.hedge_delay)
+            self._wake_by(self._restart_at)
             self._owner_failed(owner, now)
-        elif self._accepting is not None:
-            self._acks += 1
-            self.votes.add(owner)
-            if self.votes.done:
-                self.context.finish(self, self._outcome)
+        elif code & ReplicaCode.FULL:
+            self._full_owners[owner] = None
+            self._owner_failed(owner, now)
+        elif self._accepting is None:
+            self._on_promised(owner, response, now)
         else:
-            # An out-of-sync replica may still hold entries that were deleted long ago.
-            if response.entry is not None and not code & ReplicaCode.UNSYNCED:
-                self._found[owner] = self._from_wire(response.entry)
-            self.votes.add(owner, synced=not code & ReplicaCode.UNSYNCED)
-            if self.votes.done:
-                self._decide(now)
-            else:
-                self._retry_if_lost(now)
+            self._on_accepted(owner)
+
+    def _on_promised(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
+        is_in_sync = not response.code & ReplicaCode.UNSYNCED
+        # An out-of-sync replica may still hold entries that were deleted long ago.
+        if response.entry is not None and is_in_sync:
+            self._entries[owner] = self._from_wire(response.entry)
+        self.votes.add(owner, synced=is_in_sync)
+        if self.votes.done:
+            self._decide()
+        else:
+            self._retry_if_lost(now)
+
+    def _on_accepted(self, owner: ReplicaOwner) -> None:
+        self._acks += 1
+        self.votes.add(owner)
+        if self.votes.done:
+            self.context.finish(self, self._outcome)
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         self.votes.failed(owner)
@@ -222,61 +250,65 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         In the accept phase, the operation waits for all responses before retrying, because it can't
         rule out that the attempt took effect until it knows that no owner stored the entry.
         """
-        if self.votes.possible or (
-            self._accepting is not None and (self._outstanding or self._to_retry)
-        ):
+        if self.votes.possible:
+            return
+        if self._accepting is not None and (self._outstanding or self._to_retry):
             return
         if self._acks == 0:
+            # No owner has stored anything under this ballot, so it can never take effect.
             self._tried_ballots.pop(self._ballot, None)
         if self._is_out_of_memory():
             self._fail(now)
             return
         self._begin_phase()
-        self.votes, self.wake_at = NO_VOTES, self.deadline
+        self.votes = NO_VOTES
+        self.wake_at = self.deadline
         self._wake_by(now + CONFLICT_BACKOFF.jittered_delay(self._conflicts, self.context.random))
         self._conflicts += 1
 
     def _is_out_of_memory(self) -> bool:
         """Return whether so many owners are out of memory that no retry can reach a quorum."""
         votes = QuorumTracker(self.context.ring.replica_sets[self.slot])
-        for owner in self._full:
+        for owner in self._full_owners:
             votes.failed(owner)
-        return bool(self._full) and not votes.possible
+        return bool(self._full_owners) and not votes.possible
 
     def _on_wake(self, now: float) -> None:
         self._send_to_spare()
-        generation, at = self._restart
-        if self.votes is NO_VOTES or (generation == self.generation and now >= at):
+        is_backing_off = self.votes is NO_VOTES
+        is_rejected = self._rejected_generation == self.generation
+        if is_backing_off or (is_rejected and now >= self._restart_at):
             self.begin(now)
-        elif generation == self.generation:
-            self._wake_by(at)
+        elif is_rejected:
+            self._wake_by(self._restart_at)
 
-    def _decide(self, now: float) -> None:
+    def _decide(self) -> None:
         """Choose the next step from the newest entry found, even if only a minority stores it."""
-        newest = newest_of(self._found.values())
+        newest = newest_of(self._entries.values())
         version = visible_version_of(newest)
         if self.entry is None:
-            self._finish_at_quorum(newest, newest, now)
+            self._finish_at_quorum(newest, outcome=newest)
         elif version in self._tried_ballots:
             # An earlier attempt at this write turns out to have succeeded.
-            self._finish_at_quorum(newest, self._result_of(version), now)
-        elif conflict := self._conflict(newest):
-            self._finish_at_quorum(
-                newest, uncertain_error() if self._tried_ballots else conflict, now
-            )
+            self._finish_at_quorum(newest, self._result_of(version))
+        elif mismatch := self._conflict(newest):
+            # If an earlier attempt was stored anywhere, it may have taken effect and been
+            # overwritten since, so we can't claim that nothing was written.
+            error = uncertain_error() if self._tried_ballots else mismatch
+            self._finish_at_quorum(newest, error)
         else:
             self._tried_ballots[self._ballot] = None
             entry = assign_ballot(self.entry, self._ballot, newest)
-            self._accept(entry, self._result_of(self._ballot), now)
+            self._accept(entry, self._result_of(self._ballot))
 
     def _result_of(self, version: bytes) -> object:
         """Return the result to report once the write has taken effect under `version`."""
         return version_to_int(version)
 
-    def _finish_at_quorum(self, newest: bytes | None, outcome: object, now: float) -> None:
+    def _finish_at_quorum(self, newest: bytes | None, outcome: object) -> None:
         """Finish with `outcome` once a quorum of each replica set stores the newest entry."""
         votes = QuorumTracker(self.context.ring.replica_sets[self.slot])
-        for owner, entry in self._found.items():
+        for owner, entry in self._entries.items():
             if version_of(entry) == version_of(newest):
                 votes.add(owner)
         if newest is None or votes.done:
@@ -285,36 +317,44 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         # Re-propose the entry with the current ballot. With its original ballot, the entry could
         # reach a quorum after a later write that never observed it.
         renewed_entry = renew_entry(newest, self._ballot)
-        self._accept(renewed_entry, renewed_entry if outcome is newest else outcome, now)
+        if outcome is newest:  # A read returns the entry as the replicas will now store it.
+            outcome = renewed_entry
+        self._accept(renewed_entry, outcome)
 
-    def _accept(self, entry: bytes, outcome: object, now: float) -> None:
+    def _accept(self, entry: bytes, outcome: object) -> None:
         self._begin_phase()
-        self._accepting, self._outcome, self._acks = entry, outcome, 0
-        self._full.clear()
+        self._accepting = entry
+        self._outcome = outcome
+        self._acks = 0
+        self._full_owners.clear()
         up = self._start_votes(self.context.ring.replica_sets[self.slot])
         self._send_to_all(up)
 
     def _conflict(self, newest: bytes | None) -> MicroosError | None:
         """Return a `ConflictError` if the condition fails, or None if it holds."""
-        found = live_version_of(newest)
-        if self.condition is None or found == self.condition:
+        version = live_version_of(newest)
+        if self.condition is None or version == self.condition:
             return None
-        return conflict(self.condition, found)
+        return conflict(self.condition, version)
 
     def _fail(self, now: float) -> None:
         if self._tried_ballots:
-            error: MicroosError = uncertain_error(f", because {OWNERS_FULL}" if self._full else "")
-        elif self._full and self.entry is not None:
+            cause = f", because {OWNERS_FULL}" if self._full_owners else ""
+            error: MicroosError = uncertain_error(cause)
+        elif self._full_owners and self.entry is not None:
             error = owners_full_error(self.entry)
         else:
             error = self._no_quorum()
         self.context.finish(self, error)
 
     def _on_deadline(self, now: float) -> None:
-        if self.revision or not self.context.ring.revision:
-            self._fail(now)
-        else:
+        # `begin` records the ring's revision, so an operation that has none, although the ring has
+        # formed, never reached the front of its key's queue.
+        is_still_queued = not self.revision and self.context.ring.revision
+        if is_still_queued:
             self.context.finish(self, queue_timeout_error())
+        else:
+            self._fail(now)
 
 
 def live_version_of(entry: bytes | None) -> Version:

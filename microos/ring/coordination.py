@@ -31,9 +31,9 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.exceptions import error_from_name
 from microos._base.types import NodeId, Version, is_untrusted, registered_id
-from microos.errors import OverloadedError
+from microos.errors import MicroosError, OverloadedError
 from microos.ring.conditional_write import uncertain_error
-from microos.ring.entry import NO_VERSION, version_to_int
+from microos.ring.entry import VERSION_SIZE, version_to_int
 from microos.ring.increment import CounterValue
 from microos.ring.messages import (
     AnyRingResponse,
@@ -113,28 +113,46 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
     def _is_write(self) -> bool:
         return self.entry is not None or self.increment is not None
 
+    @property
+    def _may_have_written(self) -> bool:
+        """Whether any copy of the request, failed or still in flight, may change the key."""
+        return self._sent or (self._is_write and bool(self._outstanding))
+
     def _begin(self, now: float) -> None:
         """Send the request to the first live owner, or to the one that may already have it."""
         context = self.context
-        owners = [self._coordinator] if self._sent else context.ring.current(self.slot)
-        coordinator = next((o for o in owners if o is not None and context.is_up(o)), None)
-        if coordinator is None and self._sent:
-            self._fail(now)
-        elif coordinator is None:
-            self._give_up(now)
-        elif coordinator == context.me and self.increment is not None:
+        coordinator = self._choose_coordinator()
+        if coordinator is None:
+            if self._sent:
+                self._fail(now)  # `_give_up` might start over, but the write may have happened.
+            else:
+                self._give_up(now)
+        elif coordinator != context.me:
+            self._send_to_coordinator(coordinator, now)
+        elif self.increment is not None:
             context.coordinate_increment(self, self.increment)
-        elif coordinator == context.me:
+        else:
             entry = None if self.entry is None else self._to_wire(self.entry)
             context.coordinate(self, entry, self.condition, is_update=self.is_update)
-        else:
-            self._coordinator = coordinator
-            self._tried.clear()
-            # Always try the direct link as well, to detect when it recovers.
-            self._send_to(coordinator)
-            if coordinator.node_id in self.links.forwarder:
-                self._forward(coordinator)
-            self._wake_by(now + self._forward_delay)
+
+    def _choose_coordinator(self) -> ReplicaOwner | None:
+        """Return the owner to send the request to, or None if no eligible owner is up."""
+        candidates = self.context.ring.current(self.slot)
+        if self._sent:
+            # Only the process that may have executed the write can recognize a duplicate. Any
+            # other coordinator would execute it a second time.
+            assert self._coordinator is not None
+            candidates = (self._coordinator,)
+        return next(filter(self.context.is_up, candidates), None)
+
+    def _send_to_coordinator(self, coordinator: ReplicaOwner, now: float) -> None:
+        self._coordinator = coordinator
+        self._tried.clear()
+        # Use the direct link even if it seems to be broken, to detect when it recovers.
+        self._send_to(coordinator)
+        if coordinator.node_id in self.links.forwarder:
+            self._forward(coordinator)
+        self._wake_by(now + self._forward_delay)
 
     @property
     def _forward_delay(self) -> float:
@@ -145,32 +163,38 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
         context = self.context
         if len(self._tried) >= FORWARDERS or not context.is_up(coordinator):
             return
-        known = self.links.forwarder.get(coordinator.node_id, coordinator)
-        for owner in (known, *context.ring.current(self.slot), *context.ring.holdings):
+        # Prefer the forwarder that worked last time, then the slot's owners, then any owner.
+        candidates = [*context.ring.current(self.slot), *context.ring.holdings]
+        if coordinator.node_id in self.links.forwarder:
+            candidates.insert(0, self.links.forwarder[coordinator.node_id])
+        for owner in candidates:
             if owner not in (coordinator, context.me, *self._tried) and context.is_up(owner):
                 self._tried[owner] = None
                 self._send_to(owner)
                 return
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
-        coordinator, me = self._coordinator, self.context.me
+        coordinator = self._coordinator
+        me = self.context.me
         assert coordinator is not None
         budget_ms = _budget_ms(self)
         if self.increment is not None:
             # Let the coordinator give up first, so that it can report that nothing was written.
             budget_ms -= min(budget_ms // 4, int(self.context.hedge_delay * 1000.0))
+        entry = None if self.entry is None else self._to_wire(self.entry)
         request = CoordinateRequest(
-            coordinator.boot,
-            self.revision,
-            stamp,
-            self.slot,
-            self.name,
-            None if self.entry is None else self._to_wire(self.entry),
-            self.condition.to_bytes(len(NO_VERSION), "big"),
-            budget_ms,
-            self.is_update,
-            (me.node_id, me.boot, self.number),
-            self.increment,
+            boot=coordinator.boot,
+            revision=self.revision,
+            stamp=stamp,
+            slot=self.slot,
+            name=self.name,
+            entry=entry,
+            condition=self.condition.to_bytes(VERSION_SIZE, "big"),
+            budget_ms=budget_ms,
+            is_update=self.is_update,
+            # Every copy has the same ID, by which the coordinator recognizes duplicates.
+            id=(me.node_id, me.boot, self.number),
+            increment=self.increment,
         )
         if owner == coordinator:
             return request
@@ -178,36 +202,38 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
 
     def _on_response(self, owner: ReplicaOwner, response: CoordinateResponse, now: float) -> None:
         assert self._coordinator is not None
-        if response.code & ReplicaCode.REJECTED:
+        if response.code & ReplicaCode.REJECTED:  # The owner has declined to forward the request.
             self._owner_failed(owner, now)
             return
-        if response.code & ReplicaCode.DENIED and (
-            self._sent or (self._outstanding and self._is_write)
-        ):
+        if response.code & ReplicaCode.DENIED and self._may_have_written:
             self._fail(now)  # Another copy of the request may have been accepted.
             return
+        # Remember which route worked, for the next requests to this coordinator.
         if owner == self._coordinator:
             self.links.responded_at[owner.node_id] = now
             self.links.forwarder.pop(owner.node_id, None)
         else:
             self.links.forwarder[self._coordinator.node_id] = owner
+        self.context.finish(self, self._result_of(response))
+
+    def _result_of(self, response: CoordinateResponse) -> object:
+        """Return the result that `coordinator_response` has encoded."""
         version = version_to_int(response.version)
         if response.error:
             error = error_from_name(response.error, response.message, response.reason)
             if version:
                 error.facts["version"] = version
-            self.context.finish(self, error)
-        elif self.increment is not None:
-            self.context.finish(self, CounterValue(response.counter))
-        elif self.entry is None:
-            found = None if response.entry is None else self._from_wire(response.entry)
-            self.context.finish(self, found)
-        else:
-            self.context.finish(self, version)
+            return error
+        if self.increment is not None:
+            return CounterValue(response.counter)
+        if self.entry is not None:
+            return version
+        return None if response.entry is None else self._from_wire(response.entry)
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         assert self._coordinator is not None
-        if not self._outstanding.keys() - {self._coordinator}:
+        busy_forwarders = self._outstanding.keys() - {self._coordinator}
+        if not busy_forwarders:
             self._forward(self._coordinator)
         if self._outstanding:
             return
@@ -220,6 +246,7 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
         self._sent = self._is_write
 
     def _schedule_retry(self, owner: ReplicaOwner, now: float) -> None:
+        # Rather than repeating the request on the same route, try the next one.
         self._owner_failed(owner, now)
 
     def _on_wake(self, now: float) -> None:
@@ -229,13 +256,14 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
             return
         # If the coordinator is responding to other requests, it is reachable and merely busy with
         # this key, so there is no need to forward the request.
-        if now >= self.links.responded_at.get(coordinator.node_id, -inf) + self._forward_delay:
+        responded_at = self.links.responded_at.get(coordinator.node_id, -inf)
+        if now >= responded_at + self._forward_delay:
             self._forward(coordinator)
         self._wake_by(now + self._forward_delay)
 
     def _fail(self, now: float) -> None:
         coordinator = self._coordinator
-        if self._sent or (self._outstanding and self._is_write):
+        if self._may_have_written:
             self.context.finish(self, uncertain_error())
             return
         if coordinator is not None and self.context.is_up(coordinator):
@@ -255,7 +283,7 @@ class ForwardOperation(RingOperation, eq=False, kw_only=True):
         if self.coordinator != self.context.me and self.context.is_up(self.coordinator):
             self._send_to(self.coordinator)
         else:
-            self.on_no_response(self.coordinator, False, now)
+            self.on_no_response(self.coordinator, sent=False, now=now)
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         return replace(self.request, stamp=stamp, budget_ms=_budget_ms(self))
@@ -264,12 +292,12 @@ class ForwardOperation(RingOperation, eq=False, kw_only=True):
         self.context.finish(self, response)
 
     def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
-        self.context.finish(
-            self, CoordinateResponse(ReplicaCode.LATE if sent else ReplicaCode.REJECTED, 0, 0)
-        )
+        # `REJECTED` promises the origin that this copy never reached the coordinator.
+        code = ReplicaCode.LATE if sent else ReplicaCode.REJECTED
+        self.context.finish(self, CoordinateResponse(code, revision=0, stamp=0))
 
     def _fail(self, now: float) -> None:
-        self.on_no_response(self.coordinator, bool(self._outstanding), now)
+        self.on_no_response(self.coordinator, sent=bool(self._outstanding), now=now)
 
 
 class CoordinatorDeduplicator:
@@ -296,19 +324,24 @@ class CoordinatorDeduplicator:
 
     def outcome(self, request: CoordinateRequest) -> object | None:
         """Return the result to send for a duplicate request, or None if the request is new."""
-        id = request.id
-        if id is None:
+        if request.id is None:
             return None
-        if id in self._waiting:
-            return CoordinateResponse(ReplicaCode.LATE, 0, 0)
-        if id in self._outcomes:
-            return self._outcomes[id]
-        watermarks: _Watermarks | None = self._watermarks
-        if is_untrusted(id[0]):
-            watermarks = self._client_watermarks.get(registered_id(id[0]))
-        if request.is_write and watermarks and id[2] <= watermarks.get(id[:2], -1):
+        if request.id in self._waiting:
+            # The original is still running, and `join` had no room for another duplicate.
+            return CoordinateResponse(ReplicaCode.LATE, revision=0, stamp=0)
+        if request.id in self._outcomes:
+            return self._outcomes[request.id]
+        if request.is_write and self._may_be_evicted(request.id):
+            # We can no longer tell whether this write has been executed, so we must not run it.
             return uncertain_error()
         return None
+
+    def _may_be_evicted(self, request_id: RequestId) -> bool:
+        node_id, boot, number = request_id
+        watermarks: _Watermarks | None = self._watermarks
+        if is_untrusted(node_id):
+            watermarks = self._client_watermarks.get(registered_id(node_id))
+        return watermarks is not None and number <= watermarks.get((node_id, boot), -1)
 
     def begin(self, request: CoordinateRequest, number: int) -> None:
         """Record that an operation has started executing a new request."""
@@ -320,24 +353,61 @@ class CoordinatorDeduplicator:
         """Record an operation's result, and return the response handles of duplicate requests."""
         if number not in self._running:
             return []
-        id, writes = self._running.pop(number)
-        if writes:
-            self._outcomes[id] = result
+        request_id, is_write = self._running.pop(number)
+        if is_write:  # A read can simply be executed again.
+            self._outcomes[request_id] = result
         if len(self._outcomes) > limits.KV_OUTCOMES_MAX:
-            self._raise_watermark(*self._outcomes.popitem(last=False)[0])
-        return self._waiting.pop(id)
+            evicted_id, _ = self._outcomes.popitem(last=False)
+            self._raise_watermark(*evicted_id)
+        return self._waiting.pop(request_id)
 
     def _raise_watermark(self, node_id: NodeId, boot: int, number: int) -> None:
-        watermarks, limit = self._watermarks, limits.KV_OUTCOMES_MAX
+        # Both tables evict their least recently used item. Popping an item and inserting it again
+        # marks it as used.
         if is_untrusted(node_id):
-            machines, machine_id = self._client_watermarks, registered_id(node_id)
-            watermarks = machines[machine_id] = machines.pop(machine_id, OrderedDict())
+            machine_id = registered_id(node_id)
+            watermarks = self._client_watermarks.pop(machine_id, OrderedDict())
+            self._client_watermarks[machine_id] = watermarks
+            if len(self._client_watermarks) > limits.REGISTERED_MAX:
+                self._client_watermarks.popitem(last=False)
             limit = limits.KV_CLIENT_WATERMARKS_MAX
-            if len(machines) > limits.REGISTERED_MAX:
-                machines.popitem(last=False)
-        watermarks[node_id, boot] = max(number, watermarks.pop((node_id, boot), 0))
+        else:
+            watermarks = self._watermarks
+            limit = limits.KV_OUTCOMES_MAX
+        previous = watermarks.pop((node_id, boot), 0)
+        watermarks[node_id, boot] = max(number, previous)
         if len(watermarks) > limit:
             watermarks.popitem(last=False)
+
+
+def coordinator_response(result: object, revision: int, stamp: int) -> CoordinateResponse:
+    """Encode an operation's result for the node that requested it.
+
+    Args:
+        result: A counter value, a response to pass on, an error, the version that was written, or
+            what a read found: an entry in wire format, or None.
+    """
+    if isinstance(result, CounterValue):
+        return CoordinateResponse(ReplicaCode.OK, revision, stamp, counter=result.value)
+    if isinstance(result, CoordinateResponse):
+        return replace(result, revision=revision, stamp=stamp)
+    if isinstance(result, MicroosError):
+        conflicting_version = result.facts.get("version", 0)
+        assert isinstance(conflicting_version, int)
+        return CoordinateResponse(
+            ReplicaCode.OK,
+            revision,
+            stamp,
+            version=conflicting_version.to_bytes(VERSION_SIZE, "big"),
+            error=type(result).__name__,
+            reason=result.reason,
+            message=str(result),
+        )
+    if isinstance(result, int):
+        version = result.to_bytes(VERSION_SIZE, "big")
+        return CoordinateResponse(ReplicaCode.OK, revision, stamp, version=version)
+    assert result is None or isinstance(result, bytes)
+    return CoordinateResponse(ReplicaCode.OK, revision, stamp, entry=result)
 
 
 def coordinator_overloaded_error() -> OverloadedError:

@@ -12,7 +12,6 @@ disagree about which owner is the coordinator, Paxos ballots still guarantee cor
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Any
@@ -35,6 +34,7 @@ from microos.ring.coordination import (
     CoordinatorLinks,
     ForwardOperation,
     coordinator_overloaded_error,
+    coordinator_response,
 )
 from microos.ring.entry import (
     CONDITIONAL,
@@ -42,6 +42,7 @@ from microos.ring.entry import (
     KEEPS_EXPIRY,
     NO_VERSION,
     TOMBSTONE,
+    VERSION_SIZE,
     pack_entry,
     stamp_of,
     to_wire,
@@ -51,7 +52,7 @@ from microos.ring.entry import (
 from microos.ring.fast_path import ReadBatcher, SlotRouteCache, WriteBatcher
 from microos.ring.get import UNDECIDED, GetOperation
 from microos.ring.get_many import GetManyOperation
-from microos.ring.increment import CounterValue, IncrementCombiner, IncrementGroup, IncrementWrite
+from microos.ring.increment import IncrementCombiner, IncrementGroup, IncrementWrite
 from microos.ring.messages import (
     AnyRingResponse,
     CompareDigestsRequest,
@@ -78,6 +79,7 @@ from microos.ring.store import EntryStore
 from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
 from microos.ring.watchers import ChangeStreamTable, KeyChangeStream
+from microos.ring.write_queue import ConditionalWriteQueues
 from microos.settings import KvSettings
 
 INTERNAL_TIMEOUT = 5.0
@@ -85,6 +87,11 @@ INTERNAL_TIMEOUT = 5.0
 
 HANDOVER_RATE_MIN = 16 * limits.KIB
 """The slowest transfer, in bytes per second, for which a handover's deadline allows."""
+
+NO_HANDLE = 0
+"""The response handle of an operation whose result nobody is waiting for."""
+
+_ABSENT = Version(0)
 
 
 # Messages from the driver.
@@ -124,16 +131,17 @@ class LiveMembersChanged(msgspec.Struct, frozen=True):
     @staticmethod
     def from_views(views: Iterable[RingMemberView]) -> LiveMembersChanged:
         """Build the message from a member table."""
-        up = [view for view in views if view.state in ("alive", "suspect")]
+        up = [view for view in views if view.is_up]
+        # A suspected member may be dead, so we don't count on its replicas.
+        alive = [view for view in up if view.state == "alive"]
+        in_sync_epochs = {
+            ReplicaOwner(view.node_id, view.boot): view.in_sync_epoch for view in alive
+        }
         return LiveMembersChanged(
-            {view.node_id: view.boot for view in up},
-            {
-                ReplicaOwner(view.node_id, view.boot): view.in_sync_epoch
-                for view in up
-                if view.state == "alive"
-            },
-            {view.node_id: view.zone for view in up},
-            tuple(view.boot for view in up if view.has_saved_keys),
+            boots={view.node_id: view.boot for view in up},
+            in_sync_epochs=in_sync_epochs,
+            zones={view.node_id: view.zone for view in up},
+            with_saved_keys=tuple(view.boot for view in up if view.has_saved_keys),
         )
 
 
@@ -197,54 +205,67 @@ class StoreCore:
         self.me = me
         self.random = random
         self.name_of = name_of
+        self.now = now
+        """The time of the call that the core is processing, in seconds on the node's clock."""
+
+        # The clocks and the local replicas.
         self.writer = writer_of(me.node_id)
         self.stamps = VersionClock(wall, now)
-        self.replica = Replica(me, EntryStore(settings.memory), self.stamps)
         self._transit = TransitClock(self.stamps, now)
+        self.replica = Replica(me, EntryStore(settings.memory), self.stamps)
         self.anti_entropy = AntiEntropy(self, settings, now)
         self._watchers = ChangeStreamTable()
         self.replica.store.watched = self._watchers.names
-        self.now = now
-        """The time of the call that the core is processing, in seconds on the node's clock."""
-        self._routes = self._read_routes = SlotRouteCache(self, me)
+
+        # The fast path. A data path reads from its node's replicas, but writes like a non-owner.
+        self._routes = SlotRouteCache(self, me)
+        self._read_routes = self._routes
         if node_replica is not None:
             self._read_routes = SlotRouteCache(self, node_replica.me)
         self.reads = ReadBatcher(self, self._read_routes, node_replica or self.replica)
         self.writes = WriteBatcher(self, self._routes)
+
+        # What the last `LiveMembersChanged` said.
         self._up: Mapping[NodeId, BootId] = {}
         self._in_sync_epochs: Mapping[ReplicaOwner, int] = {}
         self._zones: Mapping[NodeId, str] = {}
         self._with_saved_keys: tuple[BootId, ...] = ()
         self._under_replicated: int | None = None
         """The cached value of `under_replicated`, or None if it must be recomputed."""
+
+        # Operations on the slow path.
         self._number = last_operation
-        self._token = 0
         self._operations: dict[int, RingOperation] = {}
         self._timers: DeadlineQueue[int] = DeadlineQueue()
         self._armed: dict[int, float] = {}
+        """The time for which each operation's timer is set."""
+        self._handovers: dict[int, SlotHandover] = {}
+        """The handover that each handover write belongs to, by operation number."""
+
+        # Requests in flight.
+        self._token = 0
         self._outstanding: dict[
             int,
             tuple[RingOperation, ReplicaOwner, int]
             | tuple[RingResponseHandler, ReplicaOwner, None],
         ] = {}
+        """By token: who awaits the response, from which owner, and in which generation."""
         self.outstanding_counts: dict[NodeId, int] = {}
         """The number of outstanding requests to each node that has any."""
-        self._queues: dict[tuple[int, bytes], deque[ConditionalWrite]] = {}
-        """A queue of conditional operations for each key. Only the first in a queue is running."""
-        self._queued: dict[int, tuple[int, bytes]] = {}
-        """The key that each queued operation is waiting on."""
-        self._ready_keys: deque[tuple[int, bytes]] = deque()
-        """Keys whose next queued operation is ready to start."""
+
+        # Conditional writes and increments.
+        self._queues = ConditionalWriteQueues(self._begin)
         self._handles: dict[int, int] = {}
-        """The response handle of each operation run for another node, or 0 if none is needed."""
+        """The response handle of each operation run for another node, or `NO_HANDLE`."""
         self._deduplicator = CoordinatorDeduplicator()
         self._coordinator_links = CoordinatorLinks()
-        self._increments = IncrementCombiner(self._next_number, self._start_sum, self._result)
-        self._handovers: dict[int, SlotHandover] = {}
-        """The handover that each handover write belongs to, by operation number."""
+        self._increments = IncrementCombiner(self._next_number, self._start_sum, self._deliver)
+
+        # The effects that `take` will return.
         self._requests: list[SendRingRequest] = []
         self._done: list[tuple[int, object]] = []
         self._responses: list[tuple[int, CoordinateResponse | KeyChangesResponse]] = []
+
         self._handlers: dict[type, Callable[[Any, NodeId, float, int], AnyRingResponse | None]] = {
             CompareDigestsRequest: self._compare_digests,
             CoordinateRequest: self._serve_coordination,
@@ -291,13 +312,16 @@ class StoreCore:
         """
         number = self._take_number(now)
         if version is None:
-            entry = _entry(NO_VERSION, value, ttl_ms, flags=flags)
-            if self.writes.begin(
+            entry = _build_entry(NO_VERSION, value, ttl_ms, flags)
+            is_on_fast_path = self.writes.begin(
                 number, slot, name, entry, consistency_one=consistency_one, deadline=deadline
-            ):
+            )
+            if is_on_fast_path:
                 return number
         else:
-            entry = _entry(version.to_bytes(len(NO_VERSION), "big"), value, ttl_ms, flags=flags)
+            entry = _build_entry(version.to_bytes(VERSION_SIZE, "big"), value, ttl_ms, flags)
+            # The version may come from another node, and owners reject a version that is ahead of
+            # its sender's clock.
             self.stamps.observe(stamp_of(entry), now)
         self.start(PutOperation(self, number, slot, name, deadline, consistency_one, entry=entry))
         return number
@@ -322,10 +346,10 @@ class StoreCore:
             GetManyOperation(
                 self,
                 number,
-                0,
-                b"",
-                deadline,
-                consistency_one,
+                slot=0,  # Unused, like `name`, because the keys are in `names`.
+                name=b"",
+                deadline=deadline,
+                consistency_one=consistency_one,
                 replica=self.replica,
                 routes=self._routes,
                 names=names,
@@ -336,7 +360,7 @@ class StoreCore:
     def scan(self, prefix: bytes, after: bytes, *, deadline: float, now: float) -> int:
         """Start a key scan and return its number. The result is a `ScanPage`."""
         number = self._take_number(now)
-        self.start(ScanOperation(self, number, 0, prefix, deadline, after=after))
+        self.start(ScanOperation(self, number, slot=0, name=prefix, deadline=deadline, after=after))
         return number
 
     def write_if(
@@ -361,10 +385,12 @@ class StoreCore:
             is_update: Whether this write completes an update started with `begin_update`.
             flags: The same as for `put`.
         """
-        flags |= CONDITIONAL | KEEPS_EXPIRY if keeps_expiry else CONDITIONAL
-        entry = _entry(NO_VERSION, value, ttl_ms, flags=flags)
+        flags |= CONDITIONAL
+        if keeps_expiry:
+            flags |= KEEPS_EXPIRY
+        entry = _build_entry(NO_VERSION, value, ttl_ms, flags)
         return self._send_to_coordinator(
-            slot, name, entry, condition, deadline, now, is_update=is_update
+            slot, name, deadline, now, entry=entry, condition=condition, is_update=is_update
         )
 
     def begin_update(self, slot: int, name: bytes, *, deadline: float, now: float) -> int:
@@ -373,15 +399,12 @@ class StoreCore:
         The write that completes the update takes priority over all other queued writes, provided
         that it arrives within `conditional_write.UPDATE_HOLD` seconds.
         """
-        return self._send_to_coordinator(
-            slot, name, None, Version(0), deadline, now, is_update=True
-        )
+        return self._send_to_coordinator(slot, name, deadline, now, is_update=True)
 
     def end_update(self, slot: int, name: bytes, *, deadline: float, now: float) -> int:
         """Abandon an update without writing, so that other updates can proceed."""
-        return self._send_to_coordinator(
-            slot, name, None, Version(0), deadline, now, is_update=False
-        )
+        # Any read from the updating node ends the reservation (see `_coordinate`).
+        return self._send_to_coordinator(slot, name, deadline, now, is_update=False)
 
     def increment(
         self, slot: int, name: bytes, increment: Increment, *, deadline: float, now: float
@@ -395,7 +418,9 @@ class StoreCore:
         self, number: int, group: IncrementGroup, increment: Increment, deadline: float
     ) -> None:
         """Start the operation that executes one or more combined increments."""
-        slot, name, links = group.slot, group.name, self._coordinator_links
+        slot = group.slot
+        name = group.name
+        links = self._coordinator_links
         if group.is_local:
             self.start(
                 CoordinateOperation(
@@ -409,27 +434,27 @@ class StoreCore:
         self,
         slot: int,
         name: bytes,
-        entry: bytes | None,
-        condition: Version,
         deadline: float,
         now: float,
         *,
+        entry: bytes | None = None,
+        condition: Version = _ABSENT,
         is_update: bool,
     ) -> int:
+        """Have the key's coordinator write `entry` or, if there is none, read the key."""
         number = self._take_number(now)
-        self.start(
-            CoordinateOperation(
-                self,
-                number,
-                slot,
-                name,
-                deadline,
-                entry=entry,
-                condition=condition,
-                is_update=is_update,
-                links=self._coordinator_links,
-            )
+        operation = CoordinateOperation(
+            self,
+            number,
+            slot,
+            name,
+            deadline,
+            entry=entry,
+            condition=condition,
+            is_update=is_update,
+            links=self._coordinator_links,
         )
+        self.start(operation)
         return number
 
     def cancel(self, number: int, now: float) -> None:
@@ -442,13 +467,13 @@ class StoreCore:
         if operation is not None:
             self._handles.pop(number, None)
             self._forget(operation)
-            self._begin_next(number)
+            self._queues.remove(number)
 
     def resolve(self, slot: int, name: bytes) -> None:
         """Run a Paxos round to decide which of a key's entries is valid. Used by anti-entropy."""
         number = self._next_number()
-        self._handles[number] = 0
-        self._coordinate(number, slot, name, None, None, self.now + INTERNAL_TIMEOUT)
+        self._handles[number] = NO_HANDLE
+        self._coordinate(number, slot, name, self.now + INTERNAL_TIMEOUT)
 
     def _take_number(self, now: float) -> int:
         self.now = now
@@ -469,77 +494,49 @@ class StoreCore:
         number: int,
         slot: int,
         name: bytes,
-        entry: bytes | None,
-        condition: Version | None,
         deadline: float,
         *,
+        entry: bytes | None = None,
+        condition: Version | None = None,
         origin: NodeId | None = None,
         is_update: bool = False,
     ) -> None:
         """Queue a conditional operation behind the earlier ones for the same key.
 
         Args:
+            entry: The entry to write, or None for a read.
             origin: The requesting node, or None for the core's internal operations.
             is_update: Whether this is the read that starts an update or the write that completes
                 one.
         """
+        is_read = entry is None
+        updater = origin if is_update and is_read else None
         operation = ConditionalWrite(
-            self,
-            number,
-            slot,
-            name,
-            deadline,
-            entry=entry,
-            condition=condition,
-            updater=origin if is_update and entry is None else None,
+            self, number, slot, name, deadline, entry=entry, condition=condition, updater=updater
         )
-        key = (slot, name)
-        queue = self._queues.get(key)
-        if (
-            queue
-            and queue[0].updater == origin
-            and queue[0].is_held
-            and (is_update or entry is None)
-        ):
-            # The front of the queue is reserved for the requesting node's update, so this operation
-            # runs next.
-            operation.earlier_read = queue[0]
-            self._queued[number] = key
+        front = self._queues.front(slot, name)
+        may_end_update = is_update or is_read
+        if may_end_update and front is not None and front.is_held_for(origin):
+            # The origin is completing or abandoning its update, so this operation runs next.
+            # Finishing the read that holds the reservation starts it.
+            operation.earlier_read = front
             self._operations[number] = operation
-            queue.insert(1, operation)
-            self.finish(queue[0], None)
+            self._queues.insert_next(operation)
+            self.finish(front, None)
         else:
             self._enqueue(operation)
 
     def _enqueue(self, operation: ConditionalWrite) -> None:
-        key = self._queued[operation.number] = (operation.slot, operation.name)
-        queue = self._queues.setdefault(key, deque())
-        queue.append(operation)
         self._operations[operation.number] = operation
-        if len(queue) == 1:
+        is_first = self._queues.append(operation)
+        if is_first:
             operation.begin(self.now)
+        # An operation that has to wait needs its timer too, because its deadline may pass first.
         self._update_timer(operation)
 
-    def _begin_next(self, number: int) -> None:
-        key = self._queued.pop(number, None)
-        if key is None:
-            return
-        queue = self._queues[key]
-        was_first = queue[0].number == number
-        del queue[next(n for n, operation in enumerate(queue) if operation.number == number)]
-        if not queue:
-            del self._queues[key]
-            return
-        if not was_first:
-            return
-        self._ready_keys.append(key)
-        if len(self._ready_keys) > 1:
-            return  # The loop below is already running, and recursing could overflow the stack.
-        while self._ready_keys:
-            first = self._queues[self._ready_keys[0]][0]
-            first.begin(self.now)
-            self._update_timer(first)
-            self._ready_keys.popleft()
+    def _begin(self, operation: RingOperation) -> None:
+        operation.begin(self.now)
+        self._update_timer(operation)
 
     # Serving other nodes.
 
@@ -553,19 +550,23 @@ class StoreCore:
             timeout_ms: How long the sender waits. A request that took longer to arrive is rejected.
         """
         self.now = now
-        aged = self._transit.received(request, sender, now, timeout_ms)
-        if aged is None:
+        # This deducts the time in transit from the TTLs in the request.
+        received = self._transit.received(request, sender, now, timeout_ms)
+        if received is None:
             code = ReplicaCode.LATE if request.boot == self.me.boot else ReplicaCode.WRONG_BOOT
             return ReplicaResponse(code, self.ring.revision, self.stamp())
-        handler = self._handlers.get(type(aged))
+        handler = self._handlers.get(type(received))
         if handler is None:
-            return self._transit.sending(self.replica.serve(aged, now), now)
-        response = handler(aged, sender, now, handle)
-        return None if response is None else self._transit.sending(response, now)
+            return self._transit.sending(self.replica.serve(received, now), now)
+        response = handler(received, sender, now, handle)
+        if response is None:
+            return None
+        return self._transit.sending(response, now)
 
     def _compare_digests(
         self, request: CompareDigestsRequest, sender: NodeId, now: float, handle: int
     ) -> AnyRingResponse:
+        """Compare digests, and pull what differs, so that one exchange repairs both owners."""
         response = self.replica.serve(request, now)
         if (
             isinstance(response, CompareDigestsResponse)
@@ -583,40 +584,53 @@ class StoreCore:
         now: float,
         handle: int,
     ) -> CoordinateResponse | None:
+        """Coordinate or forward another node's request. Return None if the response is deferred."""
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             return CoordinateResponse(ReplicaCode.WRONG_BOOT, self.ring.revision, self.stamp())
         if isinstance(request, ForwardToCoordinator):
             return self._forward(request, now, handle)
+
+        # A request may arrive several times, but must be executed only once. A duplicate either
+        # waits for the original to finish, or gets the outcome that was recorded for it.
         if self._deduplicator.join(request, handle):
             return None
         outcome = self._deduplicator.outcome(request)
         if outcome is not None:
             return self._response_for(outcome)
+
         number = self._next_number()
         self._deduplicator.begin(request, number)
         if len(self._handles) >= limits.KV_COORDINATED_MAX:
-            # Cache the rejection, so that a duplicate request can't succeed later.
-            self._deduplicator.end(number, error := coordinator_overloaded_error())
+            # Record the rejection, so that a duplicate request can't succeed later.
+            error = coordinator_overloaded_error()
+            self._deduplicator.end(number, error)
             return self._response_for(error)
         self._handles[number] = handle
+        self._execute(number, request, sender, now)
+        return None
+
+    def _execute(self, number: int, request: CoordinateRequest, sender: NodeId, now: float) -> None:
         deadline = now + request.budget_ms / 1000.0
         if request.increment is not None:
             self._increments.add(
                 number, request.slot, request.name, request.increment, deadline, is_local=False
             )
-            return None
+            return
+        # The sender may only be a forwarder, whereas the ID names the node that is updating.
+        origin = sender
+        if request.id is not None:
+            origin, _, _ = request.id
         self._coordinate(
             number,
             request.slot,
             request.name,
-            request.entry,
-            version_to_int(request.condition),
             deadline,
-            origin=sender if request.id is None else request.id[0],
+            entry=request.entry,
+            condition=version_to_int(request.condition),
+            origin=origin,
             is_update=request.is_update,
         )
-        return None
 
     def _forward(
         self, forward: ForwardToCoordinator, now: float, handle: int
@@ -624,7 +638,8 @@ class StoreCore:
         """Forward a request to a coordinator that its sender can't reach."""
         if len(self._handles) >= limits.KV_COORDINATED_MAX:
             return CoordinateResponse(ReplicaCode.REJECTED, self.ring.revision, self.stamp())
-        request, number = forward.request, self._next_number()
+        request = forward.request
+        number = self._next_number()
         self._handles[number] = handle
         self.start(
             ForwardOperation(
@@ -632,7 +647,7 @@ class StoreCore:
                 number,
                 request.slot,
                 request.name,
-                now + request.budget_ms / 1000.0,
+                deadline=now + request.budget_ms / 1000.0,
                 coordinator=ReplicaOwner(forward.coordinator, BootId(request.boot)),
                 request=request,
             )
@@ -660,24 +675,36 @@ class StoreCore:
 
     def _respond_to_polls(self) -> None:
         """Respond to the polls that have changes to report or have timed out."""
-        store, now_ms = self.replica.store, int(self.now * 1000.0)
-        changed, store.changed = store.changed, {}
+        store = self.replica.store
+        changed = store.changed
+        store.changed = {}
         self._watchers.notify(changed)
-        for handle, keys, updates, is_complete in self._watchers.take(self.now):
-            heads: list[tuple[bytes, bytes | None]] = []
-            for slot, name in keys:
-                entry = store.get(slot, name, now_ms)
-                if entry is not None:
-                    heads.append((name, entry[:HEADER_SIZE]))
-                # On an out-of-sync replica, a missing key may simply not have arrived yet.
-                elif slot in self.replica.synced:
-                    heads.append((name, None))
-                else:
-                    self._watchers.defer(name, self.now)
+        for poll in self._watchers.take(self.now):
+            heads = self._heads_of(poll.keys)
             response = KeyChangesResponse(
-                ReplicaCode.OK, self.ring.revision, self.stamp(), tuple(heads), updates, is_complete
+                ReplicaCode.OK,
+                self.ring.revision,
+                self.stamp(),
+                heads,
+                poll.updates,
+                poll.is_complete,
             )
-            self._responses.append((handle, response))
+            self._responses.append((poll.handle, response))
+
+    def _heads_of(self, keys: list[tuple[int, bytes]]) -> tuple[tuple[bytes, bytes | None], ...]:
+        """Return each watched key's name and header, or None for the header of an absent key."""
+        now_ms = int(self.now * 1000.0)
+        heads: list[tuple[bytes, bytes | None]] = []
+        for slot, name in keys:
+            entry = self.replica.store.get(slot, name, now_ms)
+            if entry is not None:
+                heads.append((name, entry[:HEADER_SIZE]))
+            elif slot in self.replica.synced:
+                heads.append((name, None))
+            else:
+                # On an out-of-sync replica, a missing key may simply not have arrived yet.
+                self._watchers.defer(name, self.now)
+        return tuple(heads)
 
     # The core interface: receive, wake, deadline and take.
 
@@ -689,23 +716,15 @@ class StoreCore:
         """Process a message from the driver."""
         self.now = now
         if isinstance(message, RingResponseReceived):  # Much faster than a class pattern.
-            self._on_request_finished(message.token, message.response, True, now)
+            self._on_request_finished(message.token, message.response, sent=True, now=now)
             return
         match message:
             case RingRequestFailed():
-                self._on_request_finished(message.token, None, message.sent, now)
+                self._on_request_finished(message.token, response=None, sent=message.sent, now=now)
             case RingChanged():
                 self._change_ring(message, now)
             case LiveMembersChanged():
-                self._up, self._in_sync_epochs = message.boots, message.in_sync_epochs
-                self._zones = message.zones
-                self._with_saved_keys = message.with_saved_keys
-                self._coordinator_links.retain(self._up)
-                self._under_replicated = None
-                self._invalidate_routes()
-                for operation in list(self._operations.values()):
-                    operation.on_members_changed(now)
-                    self._update_timer(operation)
+                self._change_members(message, now)
 
     def wake(self, now: float) -> None:
         """Run the timers that are due: key expiry, deadlines, retries and anti-entropy."""
@@ -739,6 +758,8 @@ class StoreCore:
 
     def take(self) -> StoreEffects:
         """Return and clear the accumulated effects."""
+        # The fast path sends its batches only now, so that they include all operations that were
+        # started since the last call.
         if self.reads.unsent:
             self.reads.send()
         if self.writes.unsent:
@@ -773,52 +794,71 @@ class StoreCore:
     def _on_request_finished(
         self, token: int, response: AnyRingResponse | None, sent: bool, now: float
     ) -> None:
+        """Pass a response, or None for a failure, to whoever sent the request."""
         outstanding = self._outstanding.pop(token, None)
         if outstanding is None:
             return
-        target, owner, generation = outstanding
+        requester, owner, generation = outstanding
         count = self.outstanding_counts.pop(owner.node_id)
         if count > 1:
             self.outstanding_counts[owner.node_id] = count - 1
+
+        # A response counts as lost if its timestamp is absurd, or if it or its request was delayed
+        # for too long (`transit.py`).
         if response is not None:
             try:
                 self.stamps.observe(response.stamp, now)
             except RemoteProtocolError:
-                response, sent = None, True
+                response = None
+                sent = True
             else:
-                is_rejected = response.code & ReplicaCode.LATE
-                response = (
-                    None if is_rejected else self._transit.received(response, owner.node_id, now)
-                )
-        if not isinstance(target, RingOperation):
-            target.on_response(owner, response, now)
-            return
-        if target.number in self._operations and target.generation == generation:
-            if isinstance(response, target.response_type):
-                target.on_response(owner, response, now)
-            else:
-                target.on_no_response(owner, sent, now)
-            self._update_timer(target)
+                if response.code & ReplicaCode.LATE:
+                    response = None
+                else:
+                    response = self._transit.received(response, owner.node_id, now)
 
-    # Ring changes.
+        if not isinstance(requester, RingOperation):
+            requester.on_response(owner, response, now)
+            return
+        if requester.number not in self._operations or requester.generation != generation:
+            return  # The operation has finished, or has moved on to another phase.
+        if isinstance(response, requester.response_type):
+            requester.on_response(owner, response, now)
+        else:
+            requester.on_no_response(owner, sent, now)
+        self._update_timer(requester)
+
+    # Changes to the ring and the members.
 
     def _change_ring(self, change: RingChanged, now: float) -> None:
-        before = self.ring.revision
-        changed = self.replica.change_ring(change.ring)
+        old_revision = self.ring.revision
+        changed_slots = self.replica.change_ring(change.ring)
         self._under_replicated = None
-        if not changed:
+        if not changed_slots:
             return
         self._invalidate_routes()
-        self.anti_entropy.ring_changed(changed, now)
+        self.anti_entropy.ring_changed(changed_slots, now)
         for number in list(self._handovers):
             # A handover that went on would write a value from before the reset to the new owners.
             write = self._operations.get(number)
-            if write is not None and self.ring.resets[write.slot] > before:
+            if write is not None and self.ring.resets[write.slot] > old_revision:
                 self.finish(write, NoQuorumError("the slot has been reset", reason="replicas"))
+        # Restart the operations that were waiting for this ring.
         for operation in list(self._operations.values()):
             if operation.awaited_revision and self.ring.revision >= operation.awaited_revision:
-                operation.begin(now)
-                self._update_timer(operation)
+                self._begin(operation)
+
+    def _change_members(self, change: LiveMembersChanged, now: float) -> None:
+        self._up = change.boots
+        self._in_sync_epochs = change.in_sync_epochs
+        self._zones = change.zones
+        self._with_saved_keys = change.with_saved_keys
+        self._coordinator_links.retain(self._up)
+        self._under_replicated = None
+        self._invalidate_routes()
+        for operation in list(self._operations.values()):
+            operation.on_members_changed(now)
+            self._update_timer(operation)
 
     def _invalidate_routes(self) -> None:
         self._routes.invalidate()
@@ -839,19 +879,19 @@ class StoreCore:
         is_restoring = any(boot != self.ring.restorer for boot in self._with_saved_keys)
         if is_restoring and not self.is_up(owner):
             return True  # The restoring node succeeds every owner, whatever its node ID was.
-        boot = (
-            self.me.boot
-            if owner.node_id == self.me.node_id
-            else self._up.get(owner.node_id, owner.boot)
-        )
-        return boot != owner.boot
+        if owner.node_id == self.me.node_id:
+            return owner.boot != self.me.boot
+        return owner.node_id in self._up and owner.boot != self._up[owner.node_id]
 
     def is_near(self, node_id: NodeId) -> bool:
         return is_in_region(self._zones.get(node_id, ""), self._zones.get(self.me.node_id, ""))
 
     def spare_owners(self, slot: int) -> tuple[ReplicaOwner, ...]:
         route = self._routes.for_slot(slot)
-        return () if route is None else route.split(route.needed, self.outstanding_counts)[1]
+        if route is None:
+            return ()
+        _, spare = route.split(route.needed, self.outstanding_counts)
+        return spare
 
     def stamp(self) -> int:
         return self.stamps.peek(self.now)
@@ -875,7 +915,8 @@ class StoreCore:
 
     def _send(self, owner: ReplicaOwner, request: RingRequest, deadline: float) -> int:
         """Queue a request for the driver, and return its token."""
-        token = self._token = self._token + 1
+        self._token += 1
+        token = self._token
         self.outstanding_counts[owner.node_id] = self.outstanding_counts.get(owner.node_id, 0) + 1
         self._transit.sending(request, self.now)
         self._requests.append(SendRingRequest(token, owner, request, deadline))
@@ -895,22 +936,24 @@ class StoreCore:
             operation.number,
             operation.slot,
             operation.name,
-            entry,
-            condition,
             operation.deadline,
+            entry=entry,
+            condition=condition,
             origin=self.me.node_id,
             is_update=is_update,
         )
 
     def coordinate_increment(self, operation: RingOperation, increment: Increment) -> None:
         self._forget(operation)
-        number, slot, name, deadline = (
+        write = IncrementWrite(
+            self,
             operation.number,
             operation.slot,
             operation.name,
             operation.deadline,
+            increment=increment,
         )
-        self._enqueue(IncrementWrite(self, number, slot, name, deadline, increment=increment))
+        self._enqueue(write)
 
     def complete(self, number: int, result: object) -> None:
         operation = self._operations.get(number)
@@ -920,36 +963,37 @@ class StoreCore:
             self._done.append((number, self._to_caller_format(result)))
 
     def finish(self, operation: RingOperation, result: object) -> None:
-        if operation.number not in self._operations:
-            return
         number = operation.number
-        if (
-            isinstance(operation, ConditionalWrite)
-            and operation.updater
-            and not (operation.is_held or isinstance(result, MicroosError))
-        ):
-            self._result(number, result)
-            self._handles[number] = 0  # Don't deliver the result a second time.
+        if number not in self._operations:
+            return
+        if isinstance(operation, ConditionalWrite) and operation.needs_hold(result):
+            # The read stays at the front of its key's queue, to reserve that place for the write
+            # that completes the update. It finishes a second time when the reservation ends, and
+            # that result must go nowhere.
+            self._deliver(number, result)
+            self._handles[number] = NO_HANDLE
             operation.hold(self.now)
             return
         self._forget(operation)
         if result is UNDECIDED:
-            self._coordinate(number, operation.slot, operation.name, None, None, operation.deadline)
+            # A Paxos round takes over the read's number, so its result goes to the same caller.
+            self._coordinate(number, operation.slot, operation.name, operation.deadline)
             return
-        self._result(number, result)
-        self._begin_next(number)
+        self._deliver(number, result)
+        self._queues.remove(number)
 
-    def _result(self, number: int, result: object) -> None:
+    def _deliver(self, number: int, result: object) -> None:
         """Deliver an operation's result to the caller, remote node, combiner or handover."""
         if number in self._handovers:
-            self._handovers.pop(number).entry_written(
-                not isinstance(result, MicroosError), self.now
-            )
+            succeeded = not isinstance(result, MicroosError)
+            self._handovers.pop(number).entry_written(succeeded, self.now)
         elif number in self._increments.sums:
             self._increments.finish(number, result, self.now)
         elif number in self._handles:
-            for handle in (self._handles.pop(number), *self._deduplicator.end(number, result)):
-                if handle:
+            original_handle = self._handles.pop(number)
+            duplicate_handles = self._deduplicator.end(number, result)
+            for handle in (original_handle, *duplicate_handles):
+                if handle != NO_HANDLE:
                     response = self._transit.sending(self._response_for(result), self.now)
                     self._responses.append((handle, response))
         else:
@@ -961,31 +1005,15 @@ class StoreCore:
 
     def _response_for(self, result: object) -> CoordinateResponse:
         """Convert a result into the response for the node that requested the operation."""
-        revision, stamp = self.ring.revision, self.stamp()
-        if isinstance(result, CounterValue):
-            return CoordinateResponse(ReplicaCode.OK, revision, stamp, counter=result.value)
-        if isinstance(result, CoordinateResponse):
-            return msgspec.structs.replace(result, revision=revision, stamp=stamp)
-        if isinstance(result, MicroosError):
-            known = result.facts.get("version", 0)
-            assert isinstance(known, int)
-            version, name = known.to_bytes(len(NO_VERSION), "big"), type(result).__name__
-            return CoordinateResponse(
-                ReplicaCode.OK, revision, stamp, version, name, result.reason, str(result)
-            )
-        if isinstance(result, int):
-            return CoordinateResponse(
-                ReplicaCode.OK, revision, stamp, result.to_bytes(len(NO_VERSION), "big")
-            )
-        entry = self._to_caller_format(result)
-        assert entry is None or isinstance(entry, bytes)
-        return CoordinateResponse(ReplicaCode.OK, revision, stamp, entry=entry)
+        return coordinator_response(
+            self._to_caller_format(result), self.ring.revision, self.stamp()
+        )
 
     def _forget(self, operation: RingOperation) -> None:
         number = operation.number
-        operation.generation += 1
+        operation.generation += 1  # This invalidates its outstanding requests.
         del self._operations[number]
-        self.reads.forget(number)
+        self.reads.forget(number)  # A hedged read is still on the fast path too.
         armed_at = self._armed.pop(number, None)
         if armed_at is not None:
             self._timers.remove(number, armed_at)
@@ -1036,21 +1064,18 @@ class StoreCore:
         self.anti_entropy.check()
         self._watchers.check()
         self._increments.check()
+        self._queues.check()
         assert self._under_replicated in (None, self.ring.under_replicated(self._in_sync_epochs))
         assert self._armed.keys() == self._operations.keys()
         assert len(self._timers) == len(self._armed)
-        assert not self._ready_keys
-        queued = {o.number: key for key, queue in self._queues.items() for o in queue}
-        assert all(self._queues.values())
-        assert queued == self._queued
-        assert self._queued.keys() <= self._operations.keys()
+        assert self._queues.numbers <= self._operations.keys()
         assert self._handles.keys() <= self._operations.keys() | self._increments.pending.keys()
         assert self._increments.sums.keys() <= self._operations.keys()
         assert sum(self.outstanding_counts.values()) == len(self._outstanding)
         assert self._handovers.keys() <= self._operations.keys()
 
 
-def _entry(version: bytes, value: bytes | None, ttl_ms: int, *, flags: int = 0) -> bytes:
+def _build_entry(version: bytes, value: bytes | None, ttl_ms: int, flags: int) -> bytes:
     if value is None:
         return pack_entry(version, expiry=0, flags=flags | TOMBSTONE, value=b"")
     return pack_entry(version, expiry=ttl_ms, flags=flags, value=value)

@@ -78,33 +78,45 @@ class DelegatedOperation(RingOperation, eq=False, kw_only=True):
         self._send_to_next(now)
 
     def _send_to_next(self, now: float) -> None:
+        """Try the best of the remaining owners or, if there is none, decide how to go on."""
         context = self.context
-
-        def preference(owner: ReplicaOwner) -> tuple[float, bool]:
-            failed_at = self.links.failed_at.get(owner.node_id, -inf)
-            is_avoided = self._is_write or now < failed_at + RETRY_AVOIDED_AFTER
-            return failed_at if is_avoided else -inf, not context.is_near(owner.node_id)
-
         owners = context.ring.current(self.slot)
-        if untried := [o for o in owners if context.is_up(o) and o not in self._tried]:
-            owner = min(untried, key=preference)
+        untried = [owner for owner in owners if context.is_up(owner) and owner not in self._tried]
+        if untried:
+            owner = min(untried, key=lambda owner: self._rank(owner, now))
             self._tried[owner] = None
             self._send_to(owner)
             self.wake_at = min(self.deadline, now + SLOW_AFTER)
         elif self._outstanding:
-            return
+            pass  # An owner that we have already asked may still respond.
         elif self._error is not None:
             context.finish(self, self._error)
         elif self._tried:
-            self._wake_by(now + RETRY_DELAY)
+            self._wake_by(now + RETRY_DELAY)  # `_on_wake` will start another round.
         else:
             self._give_up(now)
 
+    def _rank(self, owner: ReplicaOwner, now: float) -> tuple[float, bool]:
+        """Return a sort key that puts owners last if they failed recently, or else are far away."""
+        failed_at = self.links.failed_at.get(owner.node_id, -inf)
+        # Only a read gives an owner another chance, because a write can't be hedged.
+        if not self._is_write and now >= failed_at + RETRY_AVOIDED_AFTER:
+            failed_at = -inf
+        is_far = not self.context.is_near(owner.node_id)
+        return failed_at, is_far
+
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         # Let the owner give up first, so that it can report that nothing was written.
-        left = max(0.0, self.deadline - self.context.now)
-        budget_ms = int((left - min(left / 4, SLOW_AFTER)) * 1000.0)
-        return DelegateRequest(0, 0, 0, (self.work,), self.consistency_one, budget_ms)
+        timeout = max(0.0, self.deadline - self.context.now)
+        margin = min(timeout / 4, SLOW_AFTER)
+        return DelegateRequest(
+            boot=0,
+            revision=0,
+            stamp=0,
+            work=(self.work,),
+            consistency_one=self.consistency_one,
+            budget_ms=int((timeout - margin) * 1000.0),
+        )
 
     def _on_response(self, owner: ReplicaOwner, response: DelegateResponse, now: float) -> None:
         self.links.failed_at.pop(owner.node_id, None)
@@ -114,21 +126,27 @@ class DelegatedOperation(RingOperation, eq=False, kw_only=True):
             return
         error = error_from_name(*result.error)
         if isinstance(error, UnavailableError):
+            # This owner didn't execute the operation, so another one may try.
             self._error = error
-        if isinstance(error, UnavailableError | UncertainError):
-            self.on_no_response(owner, isinstance(error, UncertainError), now)
+            self.on_no_response(owner, sent=False, now=now)
+        elif isinstance(error, UncertainError):
+            self.on_no_response(owner, sent=True, now=now)
         else:
             self.context.finish(self, error)
 
     def _unpack(self, result: DelegatedResult) -> object:
         match self.work:
             case DelegatedGet():
-                return result.entry and self._from_wire(result.entry)
+                return None if result.entry is None else self._from_wire(result.entry)
             case DelegatedGetMany(names):
-                entries = (*result.entries, *[False] * len(names))[: len(names)]
-                return [UNDECIDED if isinstance(entry, bool) else entry for entry in entries]
+                # The caller needs exactly one result for each key, however many the owner sent.
+                entries = result.entries[: len(names)]
+                results = [UNDECIDED if isinstance(entry, bool) else entry for entry in entries]
+                return results + [UNDECIDED] * (len(names) - len(results))
             case DelegatedScan():
-                return ScanPage(*result.page or ([], True))
+                if result.page is None:
+                    return ScanPage([], is_last=True)
+                return ScanPage(*result.page)
             case DelegatedPut():
                 return version_to_int(result.version)
 
@@ -139,11 +157,14 @@ class DelegatedOperation(RingOperation, eq=False, kw_only=True):
     def _owner_failed(self, owner: ReplicaOwner, now: float, *, sent: bool = True) -> None:
         self.links.failed_at[owner.node_id] = now
         if sent and self._is_write:
+            # Another owner would write the value again under a new version, which could overwrite
+            # a later write.
             self.context.finish(self, _uncertain_error())
         else:
             self._send_to_next(now)
 
     def _on_wake(self, now: float) -> None:
+        # Owners that still haven't responded are slow, so later operations should avoid them.
         for owner in self._outstanding:
             self.links.failed_at[owner.node_id] = now
         if not self._outstanding:
@@ -197,7 +218,7 @@ class DelegatingStoreCore(StoreCore):
                 "a client that joined with a join token cannot use the version argument, because "
                 "only members assign versions; use if_version for a write that is safe to retry"
             )
-        work = DelegatedPut(name, value, ttl_ms, bool(flags))
+        work = DelegatedPut(name, value, ttl_ms, is_evictable=bool(flags))
         return self._delegate(slot, work, consistency_one, deadline, now)
 
     def get(
@@ -209,16 +230,19 @@ class DelegatingStoreCore(StoreCore):
         self, names: list[tuple[int, bytes]], *, consistency_one: bool, deadline: float, now: float
     ) -> int:
         work = DelegatedGetMany(tuple([name for _, name in names]))
-        return self._delegate(names[0][0], work, consistency_one, deadline, now)
+        first_slot, _ = names[0]
+        return self._delegate(first_slot, work, consistency_one, deadline, now)
 
     def scan(self, prefix: bytes, after: bytes, *, deadline: float, now: float) -> int:
         slot = self.random.randrange(SLOTS)
-        return self._delegate(slot, DelegatedScan(prefix, after), False, deadline, now)
+        work = DelegatedScan(prefix, after)
+        return self._delegate(slot, work, consistency_one=False, deadline=deadline, now=now)
 
     def _delegate(
         self, slot: int, work: DelegatedWork, consistency_one: bool, deadline: float, now: float
     ) -> int:
-        number, links = self._take_number(now), self._coordinator_links
+        number = self._take_number(now)
+        links = self._coordinator_links
         self.start(
             DelegatedOperation(
                 self, number, slot, b"", deadline, consistency_one, work=work, links=links
@@ -234,17 +258,19 @@ class DelegatingStoreCore(StoreCore):
         groups: dict[object, list[SendRingRequest]] = {}
         for send in effects.requests:
             groups.setdefault(self._batch_key(send), []).append(send)
-        size = limits.KV_DELEGATED_MAX
-        batches = [
-            sends[n : n + size] for sends in groups.values() for n in range(0, len(sends), size)
-        ]
-        return replace(effects, requests=tuple(map(self._merge, batches)))
+        merged = []
+        for sends in groups.values():
+            for start in range(0, len(sends), limits.KV_DELEGATED_MAX):
+                batch = sends[start : start + limits.KV_DELEGATED_MAX]
+                merged.append(self._merge(batch))
+        return replace(effects, requests=tuple(merged))
 
     def _batch_key(self, send: SendRingRequest) -> object:
-        operation = self._outstanding[send.token][0]
-        if not isinstance(operation, DelegatedOperation) or not isinstance(
-            operation.work, DelegatedGet | DelegatedPut
-        ):
+        """Return a value that is equal for requests that can be merged, and otherwise unique."""
+        operation, _, _ = self._outstanding[send.token]
+        if not isinstance(operation, DelegatedOperation):
+            return send.token
+        if not isinstance(operation.work, DelegatedGet | DelegatedPut):
             return send.token
         # A batch takes as long as its slowest operation, so all of them need the same replicas.
         replicas = frozenset(self.ring.all_owners[operation.slot])
@@ -268,11 +294,14 @@ class DelegatingStoreCore(StoreCore):
             super()._on_request_finished(token, response, sent, now)
             return
         results = response.results if isinstance(response, DelegateResponse) else ()
-        for each, result in zip_longest(tokens, results[: len(tokens)]):
+        # Split the batch's response. A request for which it has no result counts as lost.
+        for merged_token, result in zip_longest(tokens, results[: len(tokens)]):
             part = None
             if response is not None and result is not None:
-                part = DelegateResponse(ReplicaCode.OK, response.revision, 0, (result,))
-            super()._on_request_finished(each, part, sent, now)
+                part = DelegateResponse(
+                    ReplicaCode.OK, response.revision, stamp=0, results=(result,)
+                )
+            super()._on_request_finished(merged_token, part, sent, now)
 
 
 def _uncertain_error() -> UncertainError:

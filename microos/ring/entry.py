@@ -51,7 +51,7 @@ EXPIRY_MAX = (1 << 48) - 1
 """The latest representable expiry, in milliseconds. Anything later is treated as no expiry."""
 
 ENTRY_OVERHEAD = 112
-"""The measured per-entry overhead in bytes: dictionary slot, hash and sorted name index."""
+"""The measured per-entry overhead in bytes: dictionary item, hash and sorted name index."""
 
 EVICTABLE_OVERHEAD = 160
 """The measured overhead in bytes of tracking an evictable value in the LRU list."""
@@ -106,9 +106,9 @@ def version_of(entry: bytes | None) -> bytes:
 
 def head_of(entry: bytes | None) -> bytes:
     """Return the version and flags, which are identical on all replicas, or `NO_HEAD` for None."""
-    return (
-        NO_HEAD if entry is None else entry[:VERSION_SIZE] + entry[FLAGS_OFFSET : FLAGS_OFFSET + 1]
-    )
+    if entry is None:
+        return NO_HEAD
+    return entry[:VERSION_SIZE] + entry[FLAGS_OFFSET : FLAGS_OFFSET + 1]
 
 
 def visible_version_of(entry: bytes | None) -> bytes:
@@ -120,19 +120,14 @@ def visible_version_of(entry: bytes | None) -> bytes:
 
 def renew_entry(entry: bytes, ballot: bytes) -> bytes:
     """Return the entry rewritten under a new ballot, prefixing its value with the old version."""
-    flags = bytes((entry[FLAGS_OFFSET] | CONDITIONAL | RENEWED,))
-    value = (
-        entry[HEADER_SIZE:]
-        if entry[FLAGS_OFFSET] & RENEWED
-        else entry[:VERSION_SIZE] + entry[HEADER_SIZE:]
-    )
-    return (
-        ballot
-        + entry[VERSION_SIZE:FLAGS_OFFSET]
-        + flags
-        + entry[FLAGS_OFFSET + 1 : HEADER_SIZE]
-        + value
-    )
+    expiry = entry[VERSION_SIZE:FLAGS_OFFSET]
+    flags = entry[FLAGS_OFFSET]
+    value_format = entry[FLAGS_OFFSET + 1]
+    value = entry[HEADER_SIZE:]
+    # An entry that has been renewed before already carries its original version.
+    if not flags & RENEWED:
+        value = entry[:VERSION_SIZE] + value
+    return ballot + expiry + bytes((flags | CONDITIONAL | RENEWED, value_format)) + value
 
 
 def assign_ballot(entry: bytes, ballot: bytes, before: bytes | None) -> bytes:
@@ -140,7 +135,8 @@ def assign_ballot(entry: bytes, ballot: bytes, before: bytes | None) -> bytes:
 
     If the `KEEPS_EXPIRY` flag is set, the result inherits the expiry of `before`.
     """
-    expiry, flags = entry[VERSION_SIZE:FLAGS_OFFSET], entry[FLAGS_OFFSET]
+    expiry = entry[VERSION_SIZE:FLAGS_OFFSET]
+    flags = entry[FLAGS_OFFSET]
     if flags & KEEPS_EXPIRY and before is not None:
         expiry = before[VERSION_SIZE:FLAGS_OFFSET]
     return ballot + expiry + bytes((flags & ~KEEPS_EXPIRY,)) + entry[FLAGS_OFFSET + 1 :]
@@ -173,19 +169,20 @@ def expiry_of(entry: bytes) -> int:
 
 
 def value_of(entry: bytes) -> bytes:
-    return (
-        entry[HEADER_SIZE + VERSION_SIZE :]
-        if entry[FLAGS_OFFSET] & RENEWED
-        else entry[HEADER_SIZE:]
-    )
+    if entry[FLAGS_OFFSET] & RENEWED:
+        return entry[HEADER_SIZE + VERSION_SIZE :]
+    return entry[HEADER_SIZE:]
 
 
 def is_newer(entry: bytes, than: bytes | None) -> bool:
     """Return whether `entry` supersedes `than`. A tombstone wins over a value of equal version."""
     if than is None:
         return True
-    mine, other = entry[:VERSION_SIZE], than[:VERSION_SIZE]
-    return mine > other or (mine == other and is_tombstone(entry) and not is_tombstone(than))
+    version = entry[:VERSION_SIZE]
+    other_version = than[:VERSION_SIZE]
+    if version != other_version:
+        return version > other_version
+    return is_tombstone(entry) and not is_tombstone(than)
 
 
 def expire_if_due(entry: bytes, now: int) -> bytes:
@@ -225,7 +222,8 @@ def from_wire(entry: bytes, now: int) -> bytes:
         return entry
     if is_tombstone(entry):
         return to_tombstone(entry)  # Tombstones never expire, even if the sender set a TTL.
-    return entry[:16] + min(now + expiry_of(entry), EXPIRY_MAX).to_bytes(6, "big") + entry[22:]
+    expiry = min(now + expiry_of(entry), EXPIRY_MAX)
+    return entry[:16] + expiry.to_bytes(6, "big") + entry[22:]
 
 
 def shift_expiries(entries: dict[bytes, bytes], shift: int, now: int) -> None:
@@ -269,5 +267,9 @@ def bucket_of(name: bytes, *, is_prefix: bool = False) -> str:
 
 def cost_of(name: bytes, entry: bytes) -> int:
     """Return the bytes charged for an entry, which slightly overestimates its real size."""
-    size = ENTRY_OVERHEAD + (33 + len(name) + 15 & ~15) + (33 + len(entry) + 15 & ~15)
+    # A `bytes` object takes 33 bytes more than its contents, and the allocator rounds each object
+    # up to a multiple of 16.
+    name_size = (33 + len(name) + 15) & ~15
+    entry_size = (33 + len(entry) + 15) & ~15
+    size = ENTRY_OVERHEAD + name_size + entry_size
     return size + EVICTABLE_OVERHEAD if is_evictable(entry) else size

@@ -150,45 +150,48 @@ class RingState(msgspec.Struct, frozen=True):
             for owner in owners:
                 holdings.setdefault(owner, []).extend(slots)
         if before is not None:
-            both = zip(before.replica_sets, replica_sets, strict=True)
-            replica_sets = [old if old == new else new for old, new in both]
+            for slot, old_sets in enumerate(before.replica_sets):
+                if old_sets == replica_sets[slot]:
+                    replica_sets[slot] = old_sets
+
         return Ring(
-            self.revision,
-            self.number,
-            self.members,
-            tuple(replica_sets),
-            tuple(all_owners),
-            self.positions,
-            self.decommissioned,
-            {owner: tuple(sorted(slots)) for owner, slots in holdings.items()},
-            self.paused,
-            self.resets,
-            self.restorer,
+            revision=self.revision,
+            number=self.number,
+            members=self.members,
+            replica_sets=tuple(replica_sets),
+            all_owners=tuple(all_owners),
+            positions=self.positions,
+            decommissioned=self.decommissioned,
+            holdings={owner: tuple(sorted(slots)) for owner, slots in holdings.items()},
+            paused=self.paused,
+            resets=self.resets,
+            restorer=self.restorer,
         )
 
     def check(self) -> None:
         """Assert all invariants. This recomputes the placement table."""
-        nodes = [member.node_id for member in self.members]
-        assert nodes == sorted({*nodes})
+        node_ids = [member.node_id for member in self.members]
+        assert node_ids == sorted(set(node_ids))
         assert len(self.current) == len(self.next) == len(self.positions) == SLOTS
         assert bool(self.number) == bool(self.members)
-        newest = _place_replicas(self.members, PlacementCache())
-        for slot, replica_set in enumerate(newest):
-            assert replica_set == (self.next[slot] or self.current[slot])
-            assert self.next[slot] != self.current[slot] or not replica_set
-            assert bool(replica_set) == (self.positions[slot] > 0)
+
+        # Every slot has settled on, or is migrating to, the latest epoch's placement.
+        for slot, target in enumerate(_place_replicas(self.members, PlacementCache())):
+            assert target == (self.next[slot] or self.current[slot])
+            assert self.next[slot] != self.current[slot] or not target
+            assert bool(target) == (self.positions[slot] > 0)
             assert self.resets[slot] <= self.positions[slot] <= self.revision
-        owners = self.owners()
-        assert list(self.decommissioned) == [
-            owner for owner in owners if owner in self.decommissioned
-        ]
+
         # Only an operator can decommission a current member.
-        assert all(
-            self.decommissioned.get(member.owner, DecommissionReason.OPERATOR)
-            is DecommissionReason.OPERATOR
-            for member in self.members
-        )
-        assert list(self.newest) == sorted({*nodes, *(owner.node_id for owner in owners)})
+        for member in self.members:
+            assert self.decommissioned.get(member.owner) in (None, DecommissionReason.OPERATOR)
+
+        # The records are sorted, and only cover the nodes that the ring still refers to.
+        owners = self.owners()
+        decommissioned = [owner for owner in owners if owner in self.decommissioned]
+        assert list(self.decommissioned) == decommissioned
+        owner_ids = [owner.node_id for owner in owners]
+        assert list(self.newest) == sorted({*node_ids, *owner_ids})
 
 
 # Commands, encoded as tagged MessagePack arrays.
@@ -316,11 +319,9 @@ def apply(
     match command:
         case ProposeRingEpoch():
             rejection = _validate_proposal(state, command)
-            return (
-                RingTransition(state, rejection)
-                if rejection
-                else _propose(state, command, revision, cache)
-            )
+            if rejection is not None:
+                return RingTransition(state, rejection)
+            return _propose(state, command, revision, cache)
         case SettleSlots():
             return _settle(state, command, revision)
         case FenceSlots():
@@ -332,10 +333,7 @@ def apply(
         case PauseRing():
             return _pause(state, command, revision)
         case ResumeRing():
-            if not state.paused:
-                return RingTransition(state, _result(state))
-            after = msgspec.structs.replace(state, revision=revision, paused="")
-            return RingTransition(after, _result(after), (RingResumed(),))
+            return _resume(state, revision)
 
 
 # Proposing an epoch.
@@ -343,41 +341,50 @@ def apply(
 
 def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingCommandRejected | None:
     """Return the rejection for an invalid or stale proposal, or None if it is acceptable."""
-    members = command.members
     if command.number != state.number + 1:
-        return RingCommandRejected(
-            "ConflictError",
-            "version",
-            f"expected ring epoch {state.number + 1}, got {command.number}; reload the ring state "
-            "and retry",
-        )
+        return _stale(f"expected ring epoch {state.number + 1}, got {command.number}")
     if state.paused:
         return _stale(f"the ring is paused ({state.paused})")
+    rejection = _validate_members(command)
+    if rejection is not None:
+        return rejection
+
+    # The proposer's gossip may be older than the ring. Admitting a node's earlier boot would
+    # decommission the process that is running now.
+    if any(member.owner in state.decommissioned for member in command.members):
+        return _stale("a proposed member has been decommissioned")
+    for member in command.members:
+        if member.node_id not in state.newest:
+            continue
+        incarnation, boot = state.newest[member.node_id]
+        if member.boot != boot and member.incarnation < incarnation:
+            return _stale(f"a newer incarnation of node {member.node_id} has been registered")
+    return None
+
+
+def _validate_members(command: ProposeRingEpoch) -> RingCommandRejected | None:
+    """Return the rejection for a proposal that would be invalid in any state, or else None."""
+    members = command.members
     if not 0 < len(members) <= limits.RING_MEMBERS_MAX:
         return RingCommandRejected(
             "LimitError",
             "count",
             f"a ring must have 1 to {limits.RING_MEMBERS_MAX} members, got {len(members)}",
         )
-    nodes = [member.node_id for member in members]
-    if nodes != sorted({*nodes}):
+    node_ids = [member.node_id for member in members]
+    if node_ids != sorted(set(node_ids)):
         return _bad_request("members sorted by node ID, without duplicates")
-    proposed = {member.owner for member in members}
     if not all(is_valid_member(member) for member in members):
         return _bad_request(
             f"members with a node ID, a boot ID, a weight of 1 to {limits.RING_WEIGHT_MAX} "
             f"and a zone of at most {limits.LABEL_LENGTH} bytes, whose region matches or is empty"
         )
-    if any(owner in proposed for owner in command.decommissioned):
+    proposed_owners = {member.owner for member in members}
+    if not proposed_owners.isdisjoint(command.decommissioned):
         return _bad_request("decommissioned owners that are not also members")
+    # Every node computes the placement itself, so the proposer must use the same algorithm.
     if command.digest != digest(members, REPLICAS):
         return _bad_request("the placement digest that this version of microos computes")
-    if any(owner in proposed for owner in state.decommissioned):
-        return _stale("a proposed member has been decommissioned")
-    for member in members:
-        incarnation, boot = state.newest.get(member.node_id, (member.incarnation, member.boot))
-        if member.boot != boot and member.incarnation < incarnation:
-            return _stale(f"a newer incarnation of node {member.node_id} has been registered")
     return None
 
 
@@ -398,32 +405,43 @@ def _bad_request(needed: str) -> RingCommandRejected:
     return RingCommandRejected("RejectedError", "bad_request", f"the command requires {needed}")
 
 
-def _stale(found: str) -> RingCommandRejected:
+def _stale(problem: str) -> RingCommandRejected:
     return RingCommandRejected(
-        "ConflictError", "version", f"{found}; reload the ring state and retry"
+        "ConflictError", "version", f"{problem}; reload the ring state and retry"
     )
 
 
 def _propose(
     state: RingState, command: ProposeRingEpoch, revision: Revision, cache: PlacementCache | None
 ) -> RingTransition:
-    newest = _place_replicas(command.members, cache)
-    current, next = list(state.current), list(state.next)
-    changed: dict[int, None] = {}
-    for slot, replica_set in enumerate(newest):
-        if replica_set == (next[slot] or current[slot]):
+    """Start a valid epoch, which directs every slot to its place among the new members."""
+    current = list(state.current)
+    next = list(state.next)
+    changed: set[int] = set()
+    for slot, target in enumerate(_place_replicas(command.members, cache)):
+        previous_target = next[slot] or current[slot]
+        if target == previous_target:
             continue
-        changed[slot] = None
+        changed.add(slot)
         if not current[slot]:
-            current[slot] = replica_set  # In the first epoch there is no data to transfer.
+            current[slot] = target  # In the first epoch there is no data to transfer.
+        elif target == current[slot]:
+            next[slot] = ()  # The migration is called off.
         else:
-            next[slot] = () if replica_set == current[slot] else replica_set
+            next[slot] = target
+
     decommissioned = {**state.decommissioned, **_decommissioned_by(state, command)}
     proposed = msgspec.structs.replace(state, number=command.number, members=command.members)
     after = _with_replica_sets(proposed, revision, current, next, changed, decommissioned)
-    joint = sum(map(bool, next))
+
     diagnostics: list[RingDiagnostic] = [
-        RingEpochProposed(command.number, revision, len(command.members), len(changed), joint)
+        RingEpochProposed(
+            command.number,
+            revision,
+            members=len(command.members),
+            changed=len(changed),
+            joint=len(after.joint()),
+        )
     ]
     newly_decommissioned = tuple(
         owner for owner in after.decommissioned if owner not in state.decommissioned
@@ -437,12 +455,12 @@ def _decommissioned_by(
     state: RingState, command: ProposeRingEpoch
 ) -> dict[ReplicaOwner, DecommissionReason]:
     """Return the owners that a proposal proves to be permanently dead."""
+    reasons = dict.fromkeys(command.decommissioned, DecommissionReason.LEFT)
     boots = {member.node_id: member.boot for member in command.members}
-    replaced = [o for o in state.owners() if boots.get(o.node_id, o.boot) != o.boot]
-    return {
-        **dict.fromkeys(command.decommissioned, DecommissionReason.LEFT),
-        **dict.fromkeys(replaced, DecommissionReason.BOOT),
-    }
+    for owner in state.owners():
+        if owner.node_id in boots and boots[owner.node_id] != owner.boot:
+            reasons[owner] = DecommissionReason.BOOT
+    return reasons
 
 
 def _restore(state: RingState, command: RestoreRing, revision: Revision) -> RingTransition:
@@ -459,8 +477,9 @@ def _restore(state: RingState, command: RestoreRing, revision: Revision) -> Ring
         restorer=member.boot,
     )
     current: list[ReplicaSet] = [(member.owner,)] * SLOTS
-    changed = dict.fromkeys(range(SLOTS))
-    after = _with_replica_sets(restored, revision, current, list(_NO_REPLICA_SETS), changed, {})
+    after = _with_replica_sets(
+        restored, revision, current, list(_NO_REPLICA_SETS), changed=range(SLOTS), decommissioned={}
+    )
     proposed = RingEpochProposed(after.number, revision, members=1, changed=SLOTS, joint=0)
     return RingTransition(after, _result(after, SLOTS), (proposed,))
 
@@ -472,7 +491,12 @@ def _settle(state: RingState, command: SettleSlots, revision: Revision) -> RingT
     if len(command.slots) != SLOT_SET_BYTES or len(command.lossy) not in (0, SLOT_SET_BYTES):
         return RingTransition(state, _bad_request(f"slot sets of {SLOT_SET_BYTES} bytes"))
     slots = _joint_as_seen(state, command)
-    reset = {s for s in slots if all(owner in state.decommissioned for owner in state.current[s])}
+    # A slot that has lost all of its former owners starts over, just like a fenced one.
+    reset = {
+        slot
+        for slot in slots
+        if all(owner in state.decommissioned for owner in state.current[slot])
+    }
     return _complete(state, revision, slots, lossy={*slots_in(command.lossy)}, reset=reset)
 
 
@@ -504,7 +528,12 @@ def _complete(
     lossy: Container[int],
     reset: Container[int],
 ) -> RingTransition:
-    """Make the next replica set of each slot current."""
+    """Make the next replica set of each slot current.
+
+    Args:
+        lossy: The slots to report as having possibly lost writes.
+        reset: The slots that start over without their former owners.
+    """
     if not slots:
         return RingTransition(state, _result(state))
     current = list(state.current)
@@ -515,21 +544,28 @@ def _complete(
         next[slot] = ()
         if slot in reset:
             resets[slot] = revision
-    changed = dict.fromkeys(slots)
-    after = _with_replica_sets(state, revision, current, next, changed, state.decommissioned)
+    after = _with_replica_sets(state, revision, current, next, set(slots), state.decommissioned)
     after = msgspec.structs.replace(after, resets=tuple(resets))
 
-    diagnostics: list[RingDiagnostic] = [SlotsSettled(revision, len(slots), sum(map(bool, next)))]
+    diagnostics: list[RingDiagnostic] = [
+        SlotsSettled(revision, count=len(slots), joint=len(after.joint()))
+    ]
     lost = tuple(slot for slot in slots if slot in lossy)
     if lost:
-        former = {
-            owner
-            for slot in lost
-            for owner in state.current[slot]
-            if owner in state.decommissioned or slot in reset
-        }
-        diagnostics.append(ReplicasLost(revision, lost, tuple(sorted(former))))
+        diagnostics.append(ReplicasLost(revision, lost, _lost_owners(state, lost, reset)))
     return RingTransition(after, _result(after, len(slots)), tuple(diagnostics))
+
+
+def _lost_owners(
+    state: RingState, slots: Iterable[int], reset: Container[int]
+) -> tuple[ReplicaOwner, ...]:
+    """Return the slots' current owners that are decommissioned or are being fenced, sorted."""
+    lost = set()
+    for slot in slots:
+        for owner in state.current[slot]:
+            if owner in state.decommissioned or slot in reset:
+                lost.add(owner)
+    return tuple(sorted(lost))
 
 
 # Decommissioning and pausing.
@@ -538,26 +574,18 @@ def _complete(
 def _decommission(
     state: RingState, command: DecommissionOwners, revision: Revision
 ) -> RingTransition:
-    named = {*command.owners}
-    newly_decommissioned = tuple(
-        o for o in state.owners() if o in named and o not in state.decommissioned
-    )
+    # Processes that own no slots, or are decommissioned already, are ignored.
+    eligible = set(state.owners()) - state.decommissioned.keys()
+    newly_decommissioned = tuple(sorted(eligible.intersection(command.owners)))
     if not newly_decommissioned:
         return RingTransition(state, _result(state))
-    decommissioned = {
-        **state.decommissioned,
-        **dict.fromkeys(newly_decommissioned, DecommissionReason.OPERATOR),
-    }
-    after = msgspec.structs.replace(
-        state,
-        revision=revision,
-        decommissioned={owner: decommissioned[owner] for owner in sorted(decommissioned)},
-    )
-    return RingTransition(
-        after,
-        _result(after, len(newly_decommissioned)),
-        (OwnersDecommissioned(revision, newly_decommissioned),),
-    )
+    reasons = dict(state.decommissioned)
+    for owner in newly_decommissioned:
+        reasons[owner] = DecommissionReason.OPERATOR
+    sorted_reasons = {owner: reasons[owner] for owner in sorted(reasons)}
+    after = msgspec.structs.replace(state, revision=revision, decommissioned=sorted_reasons)
+    diagnostic = OwnersDecommissioned(revision, newly_decommissioned)
+    return RingTransition(after, _result(after, len(newly_decommissioned)), (diagnostic,))
 
 
 def _pause(state: RingState, command: PauseRing, revision: Revision) -> RingTransition:
@@ -571,6 +599,13 @@ def _pause(state: RingState, command: PauseRing, revision: Revision) -> RingTran
     return RingTransition(after, _result(after), (RingPaused(command.reason),))
 
 
+def _resume(state: RingState, revision: Revision) -> RingTransition:
+    if not state.paused:
+        return RingTransition(state, _result(state))
+    after = msgspec.structs.replace(state, revision=revision, paused="")
+    return RingTransition(after, _result(after), (RingResumed(),))
+
+
 # Shared helpers.
 
 
@@ -579,27 +614,33 @@ def _with_replica_sets(
     revision: Revision,
     current: list[ReplicaSet],
     next: list[ReplicaSet],
-    changed: Mapping[int, None],
+    changed: Container[int],
     decommissioned: Mapping[ReplicaOwner, DecommissionReason],
 ) -> RingState:
     """Return the state with new replica sets, pruning records of former owners and members."""
+    positions = tuple(
+        revision if slot in changed else position for slot, position in enumerate(state.positions)
+    )
     owners = _owners(current, next)
+    still_decommissioned = {
+        owner: decommissioned[owner] for owner in owners if owner in decommissioned
+    }
+
+    # A former member's newest boot is remembered for as long as the node owns any slot.
     newest = dict(state.newest)
-    newest.update({m.node_id: (m.incarnation, m.boot) for m in state.members})
-    nodes = sorted({*(m.node_id for m in state.members), *(owner.node_id for owner in owners)})
+    node_ids = {owner.node_id for owner in owners}
+    for member in state.members:
+        newest[member.node_id] = (member.incarnation, member.boot)
+        node_ids.add(member.node_id)
+
     return msgspec.structs.replace(
         state,
         revision=revision,
         current=tuple(current),
         next=tuple(next),
-        positions=tuple(
-            revision if slot in changed else position
-            for slot, position in enumerate(state.positions)
-        ),
-        decommissioned={
-            owner: decommissioned[owner] for owner in owners if owner in decommissioned
-        },
-        newest={node_id: newest[node_id] for node_id in nodes},
+        positions=positions,
+        decommissioned=still_decommissioned,
+        newest={node_id: newest[node_id] for node_id in sorted(node_ids)},
     )
 
 
@@ -608,11 +649,11 @@ def _place_replicas(
 ) -> tuple[ReplicaSet, ...]:
     """Return each slot's replica set. Equal replica sets share one object."""
     owners = [member.owner for member in members]
-    found = placement_table(members, REPLICAS, cache)
+    table = placement_table(members, REPLICAS, cache)
     replica_sets = {
-        indexes: tuple(owners[index] for index in indexes) for indexes in dict.fromkeys(found)
+        indexes: tuple(owners[index] for index in indexes) for indexes in dict.fromkeys(table)
     }
-    return tuple([replica_sets[indexes] for indexes in found])
+    return tuple([replica_sets[indexes] for indexes in table])
 
 
 def _active_sets(current: ReplicaSet, next: ReplicaSet) -> ReplicaSets:
@@ -657,33 +698,39 @@ _NO_OWNER = 0xFFFF
 def encode_state(state: RingState) -> bytes:
     """Encode a state deterministically. Takes about 1 ms."""
     owners = state.owners()
-    index = {owner: number for number, owner in enumerate(owners)}
-
-    def packed(replica_sets: tuple[ReplicaSet, ...]) -> bytes:
-        encoded = {
-            replica_set: _REPLICA_SET.pack(
-                *(index[o] for o in replica_set), *[_NO_OWNER] * (REPLICAS - len(replica_set))
-            )
-            for replica_set in dict.fromkeys(replica_sets)
-        }
-        return b"".join([encoded[replica_set] for replica_set in replica_sets])
-
-    return encode(
-        _RingSnapshot(
-            state.revision,
-            state.number,
-            state.members,
-            owners,
-            packed(state.current),
-            packed(state.next),
-            _POSITIONS.pack(*state.positions),
-            tuple(state.decommissioned.items()),
-            tuple((node_id, *known) for node_id, known in state.newest.items()),
-            state.paused,
-            _POSITIONS.pack(*state.resets) if any(state.resets) else b"",
-            state.restorer,
-        )
+    newest = tuple(
+        (node_id, incarnation, boot) for node_id, (incarnation, boot) in state.newest.items()
     )
+    resets = _POSITIONS.pack(*state.resets) if any(state.resets) else b""
+    snapshot = _RingSnapshot(
+        revision=state.revision,
+        number=state.number,
+        members=state.members,
+        owners=owners,
+        current=_pack_replica_sets(state.current, owners),
+        next=_pack_replica_sets(state.next, owners),
+        positions=_POSITIONS.pack(*state.positions),
+        decommissioned=tuple(state.decommissioned.items()),
+        newest=newest,
+        paused=state.paused,
+        resets=resets,
+        restorer=state.restorer,
+    )
+    return encode(snapshot)
+
+
+def _pack_replica_sets(
+    replica_sets: tuple[ReplicaSet, ...], owners: tuple[ReplicaOwner, ...]
+) -> bytes:
+    """Encode each slot's replica set as a fixed number of indexes into `owners`."""
+    index_of = {owner: index for index, owner in enumerate(owners)}
+    # Many slots have the same replica set, so each distinct one is only packed once.
+    packed = {}
+    for replica_set in dict.fromkeys(replica_sets):
+        indexes = [index_of[owner] for owner in replica_set]
+        padding = [_NO_OWNER] * (REPLICAS - len(indexes))
+        packed[replica_set] = _REPLICA_SET.pack(*indexes, *padding)
+    return b"".join([packed[replica_set] for replica_set in replica_sets])
 
 
 def decode_state(data: bytes) -> RingState:
@@ -692,24 +739,27 @@ def decode_state(data: bytes) -> RingState:
     Raises:
         RemoteProtocolError: If the data is not a valid ring state.
     """
-    found = _decode_snapshot(data)
+    snapshot = _decode_snapshot(data)
     try:
-        state = RingState(
-            found.revision,
-            found.number,
-            found.members,
-            _unpack_replica_sets(found.current, found.owners),
-            _unpack_replica_sets(found.next, found.owners),
-            _POSITIONS.unpack(found.positions),
-            dict(found.decommissioned),
-            {node_id: (incarnation, boot) for node_id, incarnation, boot in found.newest},
-            found.paused,
-            _POSITIONS.unpack(found.resets) if found.resets else _NO_POSITIONS,
-            found.restorer,
-        )
+        current = _unpack_replica_sets(snapshot.current, snapshot.owners)
+        next = _unpack_replica_sets(snapshot.next, snapshot.owners)
+        positions = _POSITIONS.unpack(snapshot.positions)
+        resets = _POSITIONS.unpack(snapshot.resets) if snapshot.resets else _NO_POSITIONS
     except (IndexError, LayoutError) as error:
         raise RemoteProtocolError(f"cannot decode the ring state: {error}") from error
-    return state
+    return RingState(
+        revision=snapshot.revision,
+        number=snapshot.number,
+        members=snapshot.members,
+        current=current,
+        next=next,
+        positions=positions,
+        decommissioned=dict(snapshot.decommissioned),
+        newest={node_id: (incarnation, boot) for node_id, incarnation, boot in snapshot.newest},
+        paused=snapshot.paused,
+        resets=resets,
+        restorer=snapshot.restorer,
+    )
 
 
 def _unpack_replica_sets(data: bytes, owners: tuple[ReplicaOwner, ...]) -> tuple[ReplicaSet, ...]:

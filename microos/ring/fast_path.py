@@ -142,14 +142,14 @@ class SlotRouteCache:
     def __init__(self, context: FastPathContext, local: ReplicaOwner) -> None:
         self._context = context
         self._local = local
-        self._known: dict[int, SlotRoute | None] = {}
+        self._routes_by_slot: dict[int, SlotRoute | None] = {}
 
     def for_slot(self, slot: int) -> SlotRoute | None:
         """Return the slot's route, or None if the slot is migrating or has no owners yet."""
         try:
-            return self._known[slot]
+            return self._routes_by_slot[slot]
         except KeyError:
-            route = self._known[slot] = self._find(slot)
+            route = self._routes_by_slot[slot] = self._find(slot)
             return route
 
     def _find(self, slot: int) -> SlotRoute | None:
@@ -161,23 +161,22 @@ class SlotRouteCache:
         me = self._local
         others = tuple([owner for owner in replica_set if owner != me and context.is_up(owner)])
         near = tuple([owner for owner in others if context.is_near(owner.node_id)])
+        # Seeding the hash with our writer ID gives each node an order of its own.
         preferred = sorted(near, key=lambda owner: xxh3(owner.node_id.encode(), context.writer))
-        return SlotRoute(
-            me in replica_set,
-            others,
-            near,
-            quorum_size(len(replica_set)) - (me in replica_set),
-            tuple(preferred),
-            tuple([owner for owner in others if owner not in near]),
-        )
+        far = tuple([owner for owner in others if owner not in near])
+        is_owner = me in replica_set
+        needed = quorum_size(len(replica_set))
+        if is_owner:
+            needed -= 1
+        return SlotRoute(is_owner, others, near, needed, tuple(preferred), far)
 
     def invalidate(self) -> None:
         """Discard all routes after a change to the ring or the live members."""
-        self._known.clear()
+        self._routes_by_slot.clear()
 
     def check(self) -> None:
         """Assert that the cached routes are up to date."""
-        assert all(self._find(slot) == route for slot, route in self._known.items())
+        assert all(self._find(slot) == route for slot, route in self._routes_by_slot.items())
 
 
 class InFlightBatch(msgspec.Struct, eq=False):
@@ -197,8 +196,11 @@ class InFlightBatch(msgspec.Struct, eq=False):
     def on_response(
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
-        numbers, self.numbers = self.numbers, []
-        clocks, self.clocks = self.clocks, []
+        # The batch stays in the batcher's timer queue, where empty lists mark it as finished.
+        numbers = self.numbers
+        self.numbers = []
+        clocks = self.clocks
+        self.clocks = []
         if response is not None:
             self.batcher.observe_latency(now - self.sent)
         if clocks:
@@ -247,27 +249,32 @@ class FastPathBatcher(Generic[W]):
         """Requests that haven't timed out yet, oldest first."""
 
     def observe_latency(self, seconds: float) -> None:
-        self._latency += (min(LATENCY_MAX, seconds) - self._latency) / 8.0
+        sample = min(LATENCY_MAX, seconds)
+        self._latency += (sample - self._latency) / 8.0
         timeout = LATE_FACTOR * self._latency
         self.response_timeout = max(self._timeout_min, timeout)
 
     def _new_batch(self, owner: ReplicaOwner) -> UnsentBatch:
         if not self.unsent:
             self._revision = self._context.replica.ring.revision
-        batch = self.unsent[owner] = UnsentBatch([], [], [])
+        batch = self.unsent[owner] = UnsentBatch(numbers=[], items=[], clocks=[])
         return batch
 
     def send(self) -> None:
         """Send the collected batches, split into pages."""
-        batches, self.unsent = self.unsent, {}
-        context, late_at = self._context, self._context.now + self.response_timeout
+        batches = self.unsent
+        self.unsent = {}
+        context = self._context
+        late_at = self._context.now + self.response_timeout
         if self._batches and late_at < self._batches[-1].late_at:
             # Keep the deque sorted by deadline even though the response timeout varies.
             late_at = self._batches[-1].late_at
-        revision, stamp = self._revision, context.stamps.peek(context.now)
+        revision = self._revision
+        stamp = context.stamps.peek(context.now)
         for owner, unsent in batches.items():
             fits = len(unsent.items) <= limits.KV_BATCH_MAX and unsent.size <= limits.KV_PAGE_BYTES
-            for page in (unsent,) if fits else self._pages(unsent):
+            pages = (unsent,) if fits else self._pages(unsent)
+            for page in pages:
                 batch = InFlightBatch(
                     self, page.numbers, page.clocks, revision, context.now, late_at
                 )
@@ -276,12 +283,13 @@ class FastPathBatcher(Generic[W]):
                 context.send_background_request(batch, owner, request)
 
     def _pages(self, batch: UnsentBatch) -> Iterator[UnsentBatch]:
-        for start, end in page_ranges([self._size(item) for item in batch.items]):
+        sizes = [self._size(item) for item in batch.items]
+        for start, end in page_ranges(sizes):
+            # Every response has the owner's clock, so the first page's is enough.
+            clocks = batch.clocks if start == 0 else []
+            full_reads = max(0, min(end, batch.full_reads) - start)
             yield UnsentBatch(
-                batch.numbers[start:end],
-                batch.items[start:end],
-                [] if start else batch.clocks,
-                full_reads=max(0, min(end, batch.full_reads) - start),
+                batch.numbers[start:end], batch.items[start:end], clocks, full_reads=full_reads
             )
 
     def _track(self, batch: InFlightBatch) -> None:
@@ -323,9 +331,10 @@ class FastPathBatcher(Generic[W]):
         """When to call `wake` next."""
         batches = self._batches
         while batches:
-            if batches[0].numbers or batches[0].clocks:
-                return batches[0].late_at
-            batches.popleft()
+            oldest = batches[0]
+            if oldest.numbers or oldest.clocks:
+                return oldest.late_at
+            batches.popleft()  # Its response has arrived.
         return inf
 
     def forget(self, number: int) -> None:
@@ -372,36 +381,49 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
     def begin(
         self, number: int, slot: int, name: bytes, *, consistency_one: bool, deadline: float
     ) -> bool:
-        """Start a read, or return False if it needs the slow path. Takes about 1 µs."""
-        context, route = self._context, self._routes.for_slot(slot)
-        if route is None or deadline < context.now + self.response_timeout:
+        """Start a read, or return False if it needs the slow path.
+
+        This runs for every read and takes about 1 µs, which is why it isn't split into helpers.
+        """
+        context = self._context
+        route = self._routes.for_slot(slot)
+        if route is None:
             return False
+        if deadline < context.now + self.response_timeout:
+            return False  # Only the slow path has a timer for the deadline.
         is_owner = route.is_owner
         if is_owner and slot not in self._local.synced:
             return False
+
         if is_owner and (consistency_one or not route.needed):
+            # The local replica is all that this read needs.
             entry = self._local.peek(slot, name, context.replica.ring.revision, context.now)
             if isinstance(entry, Abstention):
                 return False
             context.complete(number, entry)
             return True
-        pending = 1 if consistency_one else route.needed
-        others = route.readable(pending)
-        if pending > len(others):
+
+        needed = 1 if consistency_one else route.needed
+        others = route.readable(needed)
+        if needed > len(others):
             return False
         self._waiting[number] = FastPathRead(
-            slot, name, deadline, consistency_one, is_owner, pending
+            slot, name, deadline, consistency_one, is_owner, needed
         )
+
         # Rotate the owners to balance the load. Concurrent reads that only need versions share one
         # request. Those that need entries are spread, because each response only holds one page.
-        if not (is_owner and self.unsent):
+        joins_unsent_batch = is_owner and self.unsent
+        if not joins_unsent_batch:
             self._rotation += 1
         first = self._rotation
-        for rotation in range(first, first + pending):
+        for rotation in range(first, first + needed):
             owner = others[rotation % len(others)]
             batch = self.unsent.get(owner) or self._new_batch(owner)
             batch.size += len(name)
             if rotation == first and not is_owner:
+                # We have no replica, so this owner must send the entry. A request lists such keys
+                # before those for which it only asks for the version.
                 batch.numbers.insert(batch.full_reads, number)
                 batch.items.insert(batch.full_reads, (slot, name))
                 batch.full_reads += 1
@@ -411,7 +433,8 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         return True
 
     def _size(self, item: tuple[int, bytes]) -> int:
-        return len(item[1])
+        _, name = item
+        return len(name)
 
     def _request(
         self,
@@ -432,35 +455,48 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         therefore been replicated to a quorum, provided that the slot's owners haven't changed since
         the request was sent.
         """
-        context = self._context
-        waiting = self._waiting
-        positions = context.replica.ring.positions
-        now_ms = int(now * 1000.0)
-        heads: tuple[bytes, ...] = ()
-        entries: tuple[bytes | None, ...] = ()
         if isinstance(response, MultiReadResponse) and len(response.heads) == len(numbers):
-            heads, entries = response.heads, response.entries
+            self._count_votes(numbers, response, revision, now)
+            return
+        for number in numbers:
+            if number in self._waiting:
+                self._give_up(number, self._waiting[number])
+
+    def _count_votes(
+        self, numbers: list[int], response: MultiReadResponse, revision: int, now: float
+    ) -> None:
+        """Compare each head in a response with the other replicas' votes in the same read."""
+        positions = self._context.replica.ring.positions
+        now_ms = int(now * 1000.0)
+        heads = response.heads
+        entries = response.entries
         for index, number in enumerate(numbers):
-            read = waiting.get(number)
+            read = self._waiting.get(number)
             if read is None:
-                continue
-            head = heads[index] if heads else b""
-            if not head or head != (read.head or head) or positions[read.slot] > revision:
+                continue  # It has finished, been cancelled or moved to the slow path.
+
+            head = heads[index]  # Empty if the owner's replica can't vote.
+            disagrees = read.head is not None and head != read.head
+            has_slot_changed = positions[read.slot] > revision
+            if not head or disagrees or has_slot_changed:
                 self._give_up(number, read)
                 continue
             read.pending -= 1
             read.head = head
-            entry: bytes | Abstention | None = read.entry
             if index < len(entries):
                 received = entries[index]
-                read.entry = entry = None if received is None else from_wire(received, now_ms)
+                read.entry = None if received is None else from_wire(received, now_ms)
             if read.pending:
                 continue
+
+            # The other owners agree, so it remains to check that we have the entry they mean. We
+            # don't if the local replica differs, or if the entry didn't fit in its response.
+            entry: bytes | Abstention | None = read.entry
             if read.is_owner:
                 entry = self._local.peek(read.slot, read.name, revision, now)
             if not isinstance(entry, Abstention) and head == head_of(entry):
-                del waiting[number]
-                context.complete(number, entry)
+                del self._waiting[number]
+                self._context.complete(number, entry)
             else:
                 self._give_up(number, read)
 
@@ -527,33 +563,41 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         Args:
             entry: A wire-format entry without a version. Its TTL is measured from the current time.
         """
-        context, route = self._context, self._routes.for_slot(slot)
-        if route is None or deadline < context.now + self.response_timeout:
+        context = self._context
+        route = self._routes.for_slot(slot)
+        if route is None:
             return False
+        if deadline < context.now + self.response_timeout:
+            return False  # Only the slow path has a timer for the deadline.
         if route.is_owner and slot not in context.replica.synced:
             return False  # The local version clock may lag behind acknowledged writes.
         needed = _acks_needed(route, consistency_one)
-        if needed > len(route.others):
+        pending = len(route.others)
+        if needed > pending:
             return False
+
         since = int(context.now * 1000.0)
         write = FastPathWrite(
-            slot, name, entry, since, deadline, consistency_one, needed, len(route.others), route
+            slot, name, entry, since, deadline, consistency_one, needed, pending, route
         )
         self._waiting[number] = write
         if needed:
-            first, write.spare = route.split(needed, context.outstanding_counts)
-            self._ask_for_clocks(number, first)
+            # The version must exceed that of every acknowledged write, so read the clocks first.
+            first_owners, write.spare = route.split(needed, context.outstanding_counts)
+            self._ask_for_clocks(number, first_owners)
         else:
             self._write(number, write, route)
         return True
 
     def _ask_for_clocks(self, number: int, owners: ReplicaSet) -> None:
         for owner in owners:
-            (self.unsent.get(owner) or self._new_batch(owner)).clocks.append(number)
+            batch = self.unsent.get(owner) or self._new_batch(owner)
+            batch.clocks.append(number)
 
     def _ask_spare_owners(self, number: int, write: FastPathWrite) -> None:
         if self._routes.for_slot(write.slot) is write.route:
-            spare, write.spare = write.spare, ()
+            spare = write.spare
+            write.spare = ()
             self._ask_for_clocks(number, spare)
         else:  # Clocks that were read from different replica sets don't add up to a quorum.
             self._give_up(number, write)
@@ -561,58 +605,69 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
     def _track(self, batch: InFlightBatch) -> None:
         self._batches.append(batch)
         if batch.clocks:
-            self._hedges.append((batch.sent + max(HEDGE_DELAY, LATE_FACTOR * self._latency), batch))
+            hedge_at = batch.sent + max(HEDGE_DELAY, LATE_FACTOR * self._latency)
+            self._hedges.append((hedge_at, batch))
 
     def clock_received(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
-        waiting, positions = self._waiting, self._context.replica.ring.positions
-        # A replica owner's version clock may lag behind acknowledged writes if the owner uses a
-        # different ring revision or one of its replicas is out of sync.
-        counts = (
+        # The core has already advanced our clock to the owner's, so all that is left is to count
+        # the response. It doesn't count if the owner uses a different ring revision or one of its
+        # replicas is out of sync, because its clock may then lag behind acknowledged writes.
+        is_valid = (
             isinstance(response, MultiWriteResponse)
             and response.code == ReplicaCode.OK
             and response.revision == revision
         )
+        waiting = self._waiting
+        positions = self._context.replica.ring.positions
         for number in numbers:
             write = waiting.get(number)
             if write is None or write.has_version:
                 continue
             write.pending -= 1
-            write.needed -= counts
+            if is_valid:
+                write.needed -= 1
+
             if not write.needed:
                 route = self._routes.for_slot(write.slot)
                 if route is None or positions[write.slot] > revision:
-                    self._give_up(number, write)
+                    self._give_up(number, write)  # These were the clocks of former owners.
                 else:
                     self._write(number, write, route)
             elif write.pending < write.needed:
                 self._give_up(number, write)
-            elif write.spare and not counts:
+            elif write.spare and not is_valid:
                 self._ask_spare_owners(number, write)
 
     def _write(self, number: int, write: FastPathWrite, route: SlotRoute) -> None:
         """Choose the version and send the entry to all owners."""
-        context, slot, name = self._context, write.slot, write.name
+        context = self._context
         needed = _acks_needed(route, write.consistency_one)
         if needed > len(route.others):
-            self._give_up(number, write)
+            self._give_up(number, write)  # An owner went down while we were reading the clocks.
             return
-        entry = (
-            version_bytes(context.stamps.next(context.now), context.writer)
-            + write.entry[VERSION_SIZE:]
-        )
+        version = version_bytes(context.stamps.next(context.now), context.writer)
+        entry = version + write.entry[VERSION_SIZE:]
         if route.is_owner:
             rejection = context.replica.write_entry(
-                slot, name, entry, context.now, honors_promise=False
+                write.slot, write.name, entry, context.now, honors_promise=False
             )
-            if rejection is not None and rejection[0] != ReplicaCode.NEWER_VERSION:
+            if rejection is not None and rejection.code != ReplicaCode.NEWER_VERSION:
+                # Nobody has seen this version, so the slow path is free to choose another one.
                 self._give_up(number, write)
                 return
-        write.entry, write.since = entry, int(context.now * 1000.0)
-        write.needed, write.pending = needed, len(route.others)
-        write.has_version, write.spare = True, ()
-        item, size = (slot, name, entry), len(name) + len(entry)
+
+        # From here on, the version is final, and the counters count acknowledgments.
+        write.entry = entry
+        write.has_version = True
+        write.since = int(context.now * 1000.0)
+        write.needed = needed
+        write.pending = len(route.others)
+        write.spare = ()
+
+        item = (write.slot, write.name, entry)
+        size = len(write.name) + len(entry)
         for owner in route.others:
             batch = self.unsent.get(owner) or self._new_batch(owner)
             batch.numbers.append(number)
@@ -626,7 +681,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         self._context.complete(number, version_to_int(version_of(write.entry)))
 
     def _size(self, item: tuple[int, bytes, bytes]) -> int:
-        return len(item[1]) + len(item[2])
+        _, name, entry = item
+        return len(name) + len(entry)
 
     def _request(
         self,
@@ -646,9 +702,9 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         A response from an owner that already stores a newer version also counts as an
         acknowledgment, because that version must come from a concurrent write.
         """
-        waiting, positions = self._waiting, self._context.replica.ring.positions
-        resets = self._context.replica.ring.resets
-        codes = b""
+        waiting = self._waiting
+        ring = self._context.replica.ring
+        codes = b""  # This stays empty if the request has failed.
         owner_revision = 0
         if isinstance(response, MultiWriteResponse) and len(response.codes) == len(numbers):
             codes = response.codes
@@ -659,8 +715,10 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
                 continue
             write.pending -= 1
             # An owner that hasn't seen the slot's reset yet will discard what it has stored.
-            if codes and owner_revision >= resets[write.slot]:
-                if codes[index] & ~ReplicaCode.NEWER_VERSION or positions[write.slot] > revision:
+            if codes and owner_revision >= ring.resets[write.slot]:
+                is_rejected = codes[index] & ~ReplicaCode.NEWER_VERSION
+                has_slot_changed = ring.positions[write.slot] > revision
+                if is_rejected or has_slot_changed:
                     self._give_up(number, write)
                     continue
                 write.needed -= 1
@@ -668,12 +726,13 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
                     self._done(number, write)
                     continue
             if write.pending < write.needed:
-                self._give_up(number, write)
+                self._give_up(number, write)  # Too few owners are left to complete the quorum.
 
     def _give_up(self, number: int, write: FastPathWrite) -> None:
         """Fall back to the slow path, ignoring any further fast path responses."""
         del self._waiting[number]
         now_ms = int(self._context.now * 1000.0)
+        # Converting there and back deducts the time spent on the fast path from the TTL.
         entry = to_wire(from_wire(write.entry, write.since), now_ms)
         put = PutOperation(
             self._context,
@@ -689,38 +748,56 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
 
     @property
     def deadline(self) -> float:
-        hedges = self._hedges
-        while hedges and not hedges[0][1].clocks:
-            hedges.popleft()
         late_at = super().deadline if self._batches else inf
-        return hedges[0][0] if hedges and hedges[0][0] < late_at else late_at
+        while self._hedges:
+            hedge_at, batch = self._hedges[0]
+            if batch.clocks:
+                return min(hedge_at, late_at)
+            self._hedges.popleft()  # Its response has arrived.
+        return late_at
 
     def wake(self, now: float) -> None:
         """Hedge the slow clock requests, and move all overdue writes to the slow path."""
-        while self._hedges and self._hedges[0][0] <= now:
-            for number in self._hedges.popleft()[1].clocks:
-                if number in self._waiting and self._waiting[number].spare:
-                    self._ask_spare_owners(number, self._waiting[number])
+        self._hedge(now)
         for batch in self._overdue(now):
             for number in batch.numbers:
                 if number in self._waiting:
                     self._give_up(number, self._waiting[number])
             for number in batch.clocks:
-                if number in self._waiting and not self._waiting[number].has_version:
-                    self._give_up(number, self._waiting[number])
+                # A write that has a version has got its clocks from other owners.
+                write = self._waiting.get(number)
+                if write is not None and not write.has_version:
+                    self._give_up(number, write)
+
+    def _hedge(self, now: float) -> None:
+        while self._hedges:
+            hedge_at, batch = self._hedges[0]
+            if hedge_at > now:
+                return
+            self._hedges.popleft()
+            for number in batch.clocks:
+                write = self._waiting.get(number)
+                if write is not None and write.spare:
+                    self._ask_spare_owners(number, write)
 
 
 def _acks_needed(route: SlotRoute, consistency_one: bool) -> int:
     """Return how many of the other owners must acknowledge a write."""
-    return (0 if route.is_owner else 1) if consistency_one else route.needed
+    if not consistency_one:
+        return route.needed
+    return 0 if route.is_owner else 1
 
 
 def page_ranges(sizes: list[int]) -> Iterator[tuple[int, int]]:
     """Yield the bounds of each page, limiting both the item count and the total size."""
-    start = size = 0
+    start = 0
+    page_size = 0
     for index, item_size in enumerate(sizes):
-        size += item_size
-        if index > start and (index - start == limits.KV_BATCH_MAX or size > limits.KV_PAGE_BYTES):
+        count = index - start
+        is_full = count == limits.KV_BATCH_MAX or page_size + item_size > limits.KV_PAGE_BYTES
+        if is_full and count > 0:  # An oversized item gets a page to itself.
             yield start, index
-            start, size = index, item_size
+            start = index
+            page_size = 0
+        page_size += item_size
     yield start, len(sizes)

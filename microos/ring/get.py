@@ -45,41 +45,48 @@ class GetOperation(RingOperation, eq=False):
     """A read, whose result is an entry (possibly a tombstone) or None."""
 
     _replica_sets: ReplicaSets = ()
-    _found: dict[ReplicaOwner, bytes | None] = field(default_factory=dict)
-    _partial: dict[ReplicaOwner, None] = field(default_factory=dict)
+    _entries: dict[ReplicaOwner, bytes | None] = field(default_factory=dict)
+    """The entry that each owner returned, or None if it has none."""
+    _unsynced: dict[ReplicaOwner, None] = field(default_factory=dict)
     """Owners that responded from a replica that is not in sync."""
     _rest: list[ReplicaOwner] = field(default_factory=list)
     """Owners that haven't been queried yet."""
     _repairing: bytes | None = None
     """The entry that read repair is writing to a quorum."""
     _yields: int = 0
-    _full: dict[ReplicaOwner, None] = field(default_factory=dict)
+    _full_owners: dict[ReplicaOwner, None] = field(default_factory=dict)
     """Owners that rejected the read repair because they are out of memory."""
 
     def _begin(self, now: float) -> None:
-        self._found.clear()
-        self._partial.clear()
+        self._entries.clear()
+        self._unsynced.clear()
         self._repairing = None
         replica_sets = self._replica_sets = self.context.ring.replica_sets[self.slot]
         up = self._start_votes(replica_sets)
         if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
             return
-        first = [owner for owner in up if owner in self._full] or self._first(up, replica_sets)
+        # Owners that are out of memory can't be repaired, so a restarted read asks them first, in
+        # the hope that they agree with each other (see `_on_owner_full`).
+        first = [owner for owner in up if owner in self._full_owners]
+        if not first:
+            first = self._choose_first(up, replica_sets)
         self._rest = [owner for owner in up if owner not in first]
         self._wake_by(now + self.context.hedge_delay)
         self._send_to_all(first)
 
-    def _first(self, up: Sequence[ReplicaOwner], replica_sets: ReplicaSets) -> list[ReplicaOwner]:
+    def _choose_first(
+        self, up: Sequence[ReplicaOwner], replica_sets: ReplicaSets
+    ) -> list[ReplicaOwner]:
         """Return the smallest sufficient set of owners to query first, with this node last."""
         me = self.context.me
         others = [owner for owner in up if owner != me]
         # Rotate the starting replica to balance the read load, beginning after the replica that the
         # fast path tried first (see `fast_path.py`).
         start = (self.number + 1) % max(1, len(others))
-        order = (
-            [me, *others[start:], *others[:start]] if me in up else others[start:] + others[:start]
-        )
+        order = others[start:] + others[:start]
+        if me in up:
+            order.insert(0, me)  # The local replica costs no request.
         if self.consistency_one:
             return order[:1]
         if len(replica_sets) == 1:
@@ -87,6 +94,7 @@ class GetOperation(RingOperation, eq=False):
         else:
             first = _joint_quorum(order, replica_sets)
         if first[0] == me:
+            # The local replica responds synchronously, so send the remote requests first.
             del first[0]
             first.append(me)
         return first
@@ -96,7 +104,9 @@ class GetOperation(RingOperation, eq=False):
         if repairing is None:
             return KeyReadRequest(owner.boot, self.revision, stamp, self.slot, self.name)
         entry = self._to_wire(repairing)
-        return KeyWriteRequest(owner.boot, self.revision, stamp, self.slot, self.name, entry, True)
+        return KeyWriteRequest(
+            owner.boot, self.revision, stamp, self.slot, self.name, entry, repair=True
+        )
 
     def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         super().on_no_response(owner, sent, now)
@@ -105,15 +115,15 @@ class GetOperation(RingOperation, eq=False):
 
     def _on_response(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
         if self._repairing is not None:
-            self._repaired(self._repairing, owner, response, now)
+            self._on_repair_response(self._repairing, owner, response, now)
             return
-        self._found[owner] = None if response.entry is None else self._from_wire(response.entry)
+        self._entries[owner] = None if response.entry is None else self._from_wire(response.entry)
         in_sync = not response.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND)
         self.votes.add(owner, synced=in_sync)
         if in_sync:
-            self._partial.pop(owner, None)
+            self._unsynced.pop(owner, None)
         else:
-            self._partial[owner] = None
+            self._unsynced[owner] = None
         if self.votes.done or (self.consistency_one and in_sync):
             self._decide(now)
         elif not self._outstanding:
@@ -121,25 +131,27 @@ class GetOperation(RingOperation, eq=False):
 
     def _send_to_rest(self, now: float) -> None:
         """Query the remaining owners or, if none remain, retry the out-of-sync ones."""
-        rest, self._rest = (
-            (self._rest[:1], self._rest[1:]) if self.consistency_one else (self._rest, [])
-        )
-        if rest:
-            self._send_to_all(rest)
+        if self._rest:
+            count = 1 if self.consistency_one else len(self._rest)
+            owners = self._rest[:count]
+            self._rest = self._rest[count:]
+            self._send_to_all(owners)
         elif self._outstanding or self._to_retry:
             pass  # Wait for the outstanding requests and retries.
-        elif self.consistency_one and self._found:
-            self._decide(now)
-        elif self._partial:
-            for owner in self._partial:
+        elif self.consistency_one and self._entries:
+            self._decide(now)  # Only out-of-sync replicas have responded, so they have to do.
+        elif self._unsynced:
+            for owner in self._unsynced:
                 self._schedule_retry(owner, now)
         else:
             self._give_up(now)
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:
         self.votes.failed(owner)
-        if not self.consistency_one and self._partial.pop(owner, self) is None:
-            del self._found[owner]
+        if not self.consistency_one and owner in self._unsynced:
+            # Forget its earlier response, or `_is_possible` would count on it to catch up.
+            del self._unsynced[owner]
+            del self._entries[owner]
         if not (self.consistency_one or self._is_possible()):
             self._give_up(now)
         elif self._repairing is None:
@@ -150,20 +162,20 @@ class GetOperation(RingOperation, eq=False):
         if self._repairing is not None:
             return self.votes.possible
         votes = QuorumTracker(self._replica_sets)
-        known = {**self._found, **self._outstanding, **self._to_retry, **dict.fromkeys(self._rest)}
+        may_vote = {*self._entries, *self._outstanding, *self._to_retry, *self._rest}
         for owner in votes.owners:
-            if owner not in known:
+            if owner not in may_vote:
                 votes.failed(owner)
         return votes.possible
 
     def _on_wake(self, now: float) -> None:
         if self.votes is NO_VOTES:
-            self.begin(now)
+            self.begin(now)  # The backoff that `_yield` started is over.
         elif self._repairing is None and self._rest:
             self._send_to_rest(now)
 
     def _on_deadline(self, now: float) -> None:
-        if self.consistency_one and self._found:
+        if self.consistency_one and self._entries:
             self._decide(now)
         else:
             self._fail(now)
@@ -174,33 +186,38 @@ class GetOperation(RingOperation, eq=False):
         Entries found only on out-of-sync replicas are ignored, because the corresponding keys may
         have been deleted long ago.
         """
-        responses = self._found.items()
-        newest = newest_of(
-            e for o, e in responses if self.consistency_one or o not in self._partial
-        )
-        if newest is None or self.consistency_one:
-            self.context.finish(self, newest)
+        if self.consistency_one:
+            self.context.finish(self, newest_of(self._entries.values()))
             return
-        # A replica whose clock runs ahead may already have replaced an expiring value with a
-        # tombstone.
+        responses = self._entries.items()
+        newest = newest_of(entry for owner, entry in responses if owner not in self._unsynced)
+        if newest is None:
+            self.context.finish(self, None)
+            return
+        # Comparing versions isn't enough here. A replica whose clock runs ahead may already have
+        # replaced an expiring value with a tombstone of the same version.
         behind = [owner for owner, entry in responses if is_newer(newest, entry)]
         if not behind:
             self.context.finish(self, newest)
             return
-        # Perform read repair, because a subsequent read could otherwise miss this entry.
+        self._repair(newest, behind)
+
+    def _repair(self, newest: bytes, behind: list[ReplicaOwner]) -> None:
+        """Write `newest` to a quorum, because a subsequent read could otherwise miss it."""
         self._begin_phase()
         self._repairing = newest
-        found = self._found
-        up = self._start_votes(self.context.ring.replica_sets[self.slot])
-        for owner in up:
-            if owner in found and owner not in behind:
+        lacking = []
+        for owner in self._start_votes(self.context.ring.replica_sets[self.slot]):
+            if owner in self._entries and owner not in behind:
                 self.votes.add(owner)
+            else:
+                lacking.append(owner)
         if self.votes.done:
             self.context.finish(self, newest)
         else:
-            self._send_to_all([o for o in up if o not in found or o in behind])
+            self._send_to_all(lacking)
 
-    def _repaired(
+    def _on_repair_response(
         self, entry: bytes, owner: ReplicaOwner, response: ReplicaResponse, now: float
     ) -> None:
         if response.code & ReplicaCode.REJECTED:
@@ -227,17 +244,19 @@ class GetOperation(RingOperation, eq=False):
         continue without this owner. This ensures that the previous value remains readable when a
         newer write was stored by only a minority of the owners.
         """
-        is_new, self._full[owner] = owner not in self._full, None
+        # Restart only once for each owner, or owners that disagree would cause an endless loop.
+        is_new = owner not in self._full_owners
+        self._full_owners[owner] = None
         votes = QuorumTracker(self._replica_sets)
-        for full in self._full:
-            votes.add(full)
+        for full_owner in self._full_owners:
+            votes.add(full_owner)
         if is_new and votes.done:
             self.begin(now)
         else:
             self._owner_failed(owner, now)
 
     def _fail(self, now: float) -> None:
-        if self._full:
+        if self._full_owners:
             message = (
                 f"the key's replicas have diverged, and read repair failed because {OWNERS_FULL}"
             )
@@ -263,17 +282,16 @@ class GetOperation(RingOperation, eq=False):
 
 
 def _joint_quorum(order: list[ReplicaOwner], replica_sets: ReplicaSets) -> list[ReplicaOwner]:
-    """Choose a quorum of each replica set, preferring shared owners, then those early in
-    `order`.
-    """
-    ordered = sorted(
-        order, key=lambda owner: -sum(owner in replica_set for replica_set in replica_sets)
-    )
-    trial = QuorumTracker(replica_sets)
-    first: list[ReplicaOwner] = []
-    for owner in ordered:
-        if trial.done:
+    """Choose a quorum of both replica sets, preferring the owners that come early in `order`."""
+    # An owner that is in both sets counts twice, so taking those first saves requests.
+    current, upcoming = replica_sets
+    shared = [owner for owner in order if owner in current and owner in upcoming]
+    unshared = [owner for owner in order if owner not in shared]
+    votes = QuorumTracker(replica_sets)
+    chosen: list[ReplicaOwner] = []
+    for owner in shared + unshared:
+        if votes.done:
             break
-        trial.add(owner)
-        first.append(owner)
-    return first
+        votes.add(owner)
+        chosen.append(owner)
+    return chosen

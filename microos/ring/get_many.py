@@ -10,7 +10,7 @@ doesn't allocate a state object for each key.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import field
 
@@ -26,6 +26,15 @@ ANY_VERSION = b""
 """A wildcard that matches any version, used when a single owner's response is sufficient."""
 
 
+class _KeyAssignment(NamedTuple):
+    """The keys that one owner is asked about, as indexes into the operation's `names`."""
+
+    full: list[int]
+    """The keys whose entries it is to return."""
+    head_only: list[int]
+    """The keys for which it only has to confirm the version."""
+
+
 class GetManyOperation(RingOperation, eq=False, kw_only=True):
     """A read of up to `limits.KV_BATCH_MAX` keys.
 
@@ -36,10 +45,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     routes: SlotRouteCache
     names: list[tuple[int, bytes]]
     _results: list[Any] = field(default_factory=list)
-    _assignments: dict[ReplicaOwner, tuple[list[int], list[int]]] = field(default_factory=dict)
-    """For each owner, the indexes of the keys to fetch in full, and the indexes of the keys for
-    which only the version is requested.
-    """
+    _assignments: dict[ReplicaOwner, _KeyAssignment] = field(default_factory=dict)
     _heads: dict[int, bytes] = field(default_factory=dict)
     """The first version reported for each key that has no local replica, by index."""
     _entries: dict[int, bytes | None] = field(default_factory=dict)
@@ -49,33 +55,46 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
 
     def _begin(self, now: float) -> None:
         self._results = [UNDECIDED] * len(self.names)
-        self._assignments, self._heads, self._entries = {}, {}, {}
-        store, synced, now_ms = self.replica.store, self.replica.synced, int(now * 1000.0)
+        self._assignments = {}
+        self._heads = {}
+        self._entries = {}
+        self._assign_keys(int(now * 1000.0))
+        self._wake_by(now + self.context.hedge_delay)
+        self._send_to_all(tuple(self._assignments))
+        self._end_if_complete()
+
+    def _assign_keys(self, now_ms: int) -> None:
+        """Decide which owners to ask about each key.
+
+        A key that nobody is asked about stays undecided, unless the local replica alone suffices.
+        """
+        store = self.replica.store
+        synced = self.replica.synced
         for index, (slot, name) in enumerate(self.names):
             route = self.routes.for_slot(slot)
-            if route is None:
+            if route is None or (route.is_owner and slot not in synced):
                 continue
             needed = 1 if self.consistency_one else route.needed
             others = route.readable(needed)
+
             if route.is_owner:
-                if slot not in synced:
-                    continue
+                # We have the entry, so at most one other owner has to confirm its version.
                 if self.consistency_one or not needed:
                     entry = store.use(slot, name, now_ms)
                     self._results[index] = None if entry is None else to_wire(entry, now_ms)
                 elif needed == 1 and others:
-                    self._assignments[self._choose(others)][1].append(index)
+                    self._assignments[self._choose(others)].head_only.append(index)
                 continue
+
+            # One owner sends the entry and, if a quorum takes two, another one confirms it.
             if needed == 1:
                 self._heads[index] = ANY_VERSION
             if needed <= min(len(others), 2):
-                first = self._choose(others)
-                self._assignments[first][0].append(index)
+                source = self._choose(others)
+                self._assignments[source].full.append(index)
                 if needed == 2:
-                    self._assignments[self._choose(others, first)][1].append(index)
-        self._wake_by(now + self.context.hedge_delay)
-        self._send_to_all(tuple(self._assignments))
-        self._end_if_complete()
+                    witness = self._choose(others, exclude=source)
+                    self._assignments[witness].head_only.append(index)
 
     def _choose(
         self, owners: tuple[ReplicaOwner, ...], exclude: ReplicaOwner | None = None
@@ -88,21 +107,22 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         # Rotate the starting replica to balance the read load.
         start = self.number % len(owners)
         owner = owners[start] if owners[start] is not exclude else owners[start - 1]
-        assignments[owner] = [], []
+        assignments[owner] = _KeyAssignment(full=[], head_only=[])
         return owner
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
-        sent, confirmed = self._assignments[owner]
-        names = tuple([self.names[index] for index in sent + confirmed])
-        return MultiReadRequest(owner.boot, self.revision, stamp, names, len(sent))
+        full, head_only = self._assignments[owner]
+        names = tuple([self.names[index] for index in full + head_only])
+        return MultiReadRequest(owner.boot, self.revision, stamp, names, entries=len(full))
 
     def _on_response(self, owner: ReplicaOwner, response: MultiReadResponse, now: float) -> None:
-        sent, confirmed = self._assignments[owner]
+        full, head_only = self._assignments[owner]
         now_ms = int(now * 1000.0)
-        for index, entry in zip(sent, response.entries, strict=False):
+        # The response only has as many of the entries as fit in a page.
+        for index, entry in zip(full, response.entries, strict=False):
             self._entries[index] = None if entry is None else from_wire(entry, now_ms)
-        if len(response.heads) == len(sent) + len(confirmed):
-            self._compare(sent + confirmed, response.heads, now_ms)
+        if len(response.heads) == len(full) + len(head_only):
+            self._compare(full + head_only, response.heads, now_ms)
         self._end_if_complete()
 
     def _compare(self, indexes: list[int], received: tuple[bytes, ...], now_ms: int) -> None:
@@ -112,16 +132,22 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
             received: The version and flags that one owner reported for each key. An item is empty
                 if the owner's replica can't count toward a quorum.
         """
-        names, heads, entries, results = self.names, self._heads, self._entries, self._results
-        positions, revision = self.context.ring.positions, self.revision
-        store, synced = self.replica.store, self.replica.synced
+        names = self.names
+        heads = self._heads
+        entries = self._entries
+        results = self._results
+        positions = self.context.ring.positions
+        revision = self.revision
+        store = self.replica.store
+        synced = self.replica.synced
         for index, head in zip(indexes, received, strict=True):
             slot, name = names[index]
             if not head or positions[slot] > revision:
-                continue
+                continue  # The owner has abstained, or the slot has changed since we asked.
+            # Find the entry that this owner's head has to confirm.
             if slot in synced:
                 entry = store.use(slot, name, now_ms)
-            elif index not in heads:
+            elif index not in heads:  # This is the first of two responses.
                 heads[index] = head
                 continue
             elif heads[index] in (ANY_VERSION, head) and index in entries:

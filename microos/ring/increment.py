@@ -65,33 +65,39 @@ class IncrementWrite(ConditionalWrite, eq=False, kw_only=True):
     increment: Increment
     _total: int = 0
 
-    def _decide(self, now: float) -> None:
+    def _decide(self) -> None:
         # Once an owner may have stored an attempt, the entry and the condition must stay as they
         # are. Adding the amount to a newer value could count it twice.
         if not self._tried_ballots:
-            newest = newest_of(self._found.values())
+            newest = newest_of(self._entries.values())
+            is_deleted = newest is not None and is_tombstone(newest)
+            before = None if is_deleted else newest
             try:
-                self.entry = self._add_to(None if newest and is_tombstone(newest) else newest)
+                self.entry = self._add_to(before)
             except RejectedError as error:
-                self._finish_at_quorum(newest, error, now)
+                self._finish_at_quorum(newest, error)
                 return
             self.condition = live_version_of(newest)
-        super()._decide(now)
+        super()._decide()
 
     def _add_to(self, before: bytes | None) -> bytes:
         """Return the entry that replaces `before`, which is None if the key has no value."""
         increment = self.increment
         try:
-            self._total = increment.amount + (_decode_integer(value_of(before)) if before else 0)
+            old_total = _decode_integer(value_of(before)) if before else 0
         except DECODE_ERRORS as error:
             raise RejectedError(
                 f"the stored value is not a valid int: {error}; open the bucket with a compatible "
                 "value type",
                 reason=NOT_AN_INTEGER,
             ) from None
+        self._total = old_total + increment.amount
         if self._total not in COUNTER_RANGE:
             raise RejectedError("the result is out of the 64-bit range", reason=OVERFLOW)
-        flags = CONDITIONAL | EVICTABLE if increment.is_evictable else CONDITIONAL
+
+        flags = CONDITIONAL
+        if increment.is_evictable:
+            flags |= EVICTABLE
         if increment.keeps_expiry and before and expiry_of(before):
             flags |= KEEPS_EXPIRY
         return self._from_wire(
@@ -125,6 +131,14 @@ class PendingIncrement(msgspec.Struct, gc=False):
     deadline: float
 
 
+class _IncrementQueue(msgspec.Struct, gc=False):
+    """The increments of one group that wait for a sum in flight."""
+
+    sum_number: int
+    """The operation number of that sum."""
+    waiting: dict[int, PendingIncrement]
+
+
 class IncrementCombiner:
     """Combines the concurrent increments of each key.
 
@@ -148,8 +162,7 @@ class IncrementCombiner:
         """All unfinished increments, by number."""
         self.sums: dict[int, list[PendingIncrement]] = {}
         """The increments in each sum in flight, earliest deadline first, by operation number."""
-        self._queues: dict[IncrementGroup, tuple[int, dict[int, PendingIncrement]]] = {}
-        """For each group, the number of a sum in flight and the increments that wait for it."""
+        self._queues: dict[IncrementGroup, _IncrementQueue] = {}
 
     def add(
         self,
@@ -162,29 +175,58 @@ class IncrementCombiner:
         is_local: bool,
     ) -> None:
         """Start an increment, or queue it behind the sum in flight."""
-        amount, *options = msgspec.structs.astuple(increment)
-        group = IncrementGroup(slot, name, is_local, amount < 0, *options)
-        pending = self.pending[number] = PendingIncrement(number, group, amount, deadline)
+        is_negative = increment.amount < 0
+        group = IncrementGroup(
+            slot,
+            name,
+            is_local,
+            is_negative,
+            increment.ttl_ms,
+            increment.keeps_expiry,
+            increment.is_evictable,
+        )
+        pending = self.pending[number] = PendingIncrement(number, group, increment.amount, deadline)
         queue = self._queues.get(group)
-        if queue is not None and self.sums[queue[0]][0].deadline <= deadline:
-            queue[1][number] = pending
+        # A waiting increment has no timer, so it may only wait for a sum that ends in time.
+        if queue is not None and self._deadline_of(queue.sum_number) <= deadline:
+            queue.waiting[number] = pending
         else:
             self._start_sum([pending])
+
+    def _deadline_of(self, sum_number: int) -> float:
+        return self.sums[sum_number][0].deadline
 
     def forget(self, number: int) -> None:
         """Abandon an increment. It may still take effect if it is already part of a sum."""
         pending = self.pending.pop(number, None)
         if pending is not None and pending.group in self._queues:
-            self._queues[pending.group][1].pop(number, None)
+            self._queues[pending.group].waiting.pop(number, None)
 
     def finish(self, number: int, result: object, now: float) -> None:
         """Distribute the result of a sum, and start the increments that were waiting for it."""
         members = self.sums.pop(number)
         group = members[0].group
+        # A group can have several sums in flight, but its queue waits for only one of them. Remove
+        # the queue first, because `_distribute` may start further sums, which need a new one.
         waiting: list[PendingIncrement] = []
-        if group in self._queues and self._queues[group][0] == number:
-            waiting += self._queues.pop(group)[1].values()
+        queue = self._queues.get(group)
+        if queue is not None and queue.sum_number == number:
+            del self._queues[group]
+            waiting = list(queue.waiting.values())
+
+        self._distribute(result, members)
+
+        for batch in _batches(waiting, now):
+            earliest = batch[0]
+            if earliest.deadline > now:
+                self._start_sum(batch)
+            else:  # An expired increment is alone in its batch.
+                self._finish_one(earliest, queue_timeout_error())
+
+    def _distribute(self, result: object, members: list[PendingIncrement]) -> None:
+        """Give each increment of a sum the result that it would have had by itself."""
         if isinstance(result, CounterValue):
+            # Replay the increments, starting from the counter's value before the sum.
             value = result.value - sum([member.amount for member in members])
             for member in members:
                 value += member.amount
@@ -193,48 +235,47 @@ class IncrementCombiner:
             for member in members:  # Some of them may fit individually.
                 self._start_sum([member])
         else:
+            # Raising an exception modifies it, so the callers must not share one.
             for member in members:
                 self._finish_one(member, copy(result))
-        for batch in _batches(waiting, now):
-            if batch[0].deadline > now:
-                self._start_sum(batch)
-            else:
-                self._finish_one(batch[0], queue_timeout_error())
 
     def _finish_one(self, member: PendingIncrement, result: object) -> None:
         if self.pending.pop(member.number, None) is not None:
             self._deliver(member.number, result)
 
     def _start_sum(self, members: list[PendingIncrement]) -> None:
-        number, group = self._next_number(), members[0].group
+        number = self._next_number()
+        group = members[0].group
         self.sums[number] = members
-        self._queues.setdefault(group, (number, {}))
+        self._queues.setdefault(group, _IncrementQueue(number, waiting={}))
         amount = sum([member.amount for member in members])
         increment = Increment(amount, group.ttl_ms, group.keeps_expiry, group.is_evictable)
         self._start(number, group, increment, members[0].deadline)
 
     def check(self) -> None:
         """Assert that every increment is either part of a sum or waiting for one."""
-        known = {member.number for members in self.sums.values() for member in members}
-        for number, waiting in self._queues.values():
-            deadline = self.sums[number][0].deadline
-            assert all(deadline <= self.pending[each].deadline for each in waiting)
-            known.update(waiting)
-        assert self.pending.keys() <= known
+        tracked = {member.number for members in self.sums.values() for member in members}
+        for queue in self._queues.values():
+            deadline = self._deadline_of(queue.sum_number)
+            assert all(deadline <= self.pending[number].deadline for number in queue.waiting)
+            tracked.update(queue.waiting)
+        assert self.pending.keys() <= tracked
 
 
 def _batches(waiting: list[PendingIncrement], now: float) -> Iterator[list[PendingIncrement]]:
     """Split increments into batches with similar deadlines. An expired one is yielded alone."""
     batch: list[PendingIncrement] = []
-    amount = 0
-    for each in sorted(waiting, key=lambda each: each.deadline):
-        amount += each.amount
-        if batch and (
-            each.deadline - now >= DEADLINE_SPREAD * (batch[0].deadline - now)
-            or abs(amount) > AMOUNT_MAX
-        ):
-            yield batch
-            batch, amount = [], each.amount
-        batch.append(each)
+    total = 0
+    for increment in sorted(waiting, key=lambda increment: increment.deadline):
+        if batch:
+            shortest_timeout = batch[0].deadline - now
+            is_much_later = increment.deadline - now >= DEADLINE_SPREAD * shortest_timeout
+            would_overflow = abs(total + increment.amount) > AMOUNT_MAX
+            if is_much_later or would_overflow:
+                yield batch
+                batch = []
+                total = 0
+        batch.append(increment)
+        total += increment.amount
     if batch:
         yield batch

@@ -504,6 +504,7 @@ def _check_stamps(stamp: int, versions: Iterable[bytes]) -> None:
     Such a version can come only from a faulty node. If it were stored, it would take precedence
     over all subsequent writes to the key.
     """
+    # A version starts with its big-endian timestamp, so the bytes compare like the numbers.
     too_high = (stamp + 1).to_bytes(8, "big")
     for version in versions:
         if version >= too_high:

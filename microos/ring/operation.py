@@ -152,12 +152,14 @@ class RingOperation(msgspec.Struct, eq=False):
         if code & ReplicaCode.WRONG_BOOT:
             self._owner_failed(owner, now)
         elif code & ReplicaCode.NEWER_SLOT:
+            # Start over on the owner's ring. If we don't have it yet, the core calls `begin` when
+            # it arrives.
             self.awaited_revision = response.revision
             if self.context.ring.revision >= response.revision:
                 self.begin(now)
         elif response.revision < self.context.ring.resets[self.slot]:
             # The owner is about to discard its entries, including any that it has just stored.
-            self.on_no_response(owner, True, now)
+            self.on_no_response(owner, sent=True, now=now)
         elif not self.awaited_revision:
             self._on_response(owner, response, now)
 
@@ -179,7 +181,10 @@ class RingOperation(msgspec.Struct, eq=False):
         self.wake_at = self.deadline
         if self.awaited_revision:
             return
-        to_retry, self._to_retry = self._to_retry, {}
+        to_retry = self._to_retry
+        self._to_retry = {}
+        # Any step below may finish the operation or start a new phase, after which the remaining
+        # retries are obsolete.
         generation = self.generation
         for owner in to_retry:
             if self.generation != generation:
@@ -278,7 +283,8 @@ class RingOperation(msgspec.Struct, eq=False):
     def _start_votes(self, replica_sets: ReplicaSets) -> tuple[ReplicaOwner, ...]:
         """Start a new quorum count and return the live owners, with this node last."""
         votes = self.votes = QuorumTracker(replica_sets)
-        context, up = self.context, []
+        context = self.context
+        up = []
         for owner in votes.owners:
             if context.is_up(owner):
                 up.append(owner)
@@ -291,7 +297,9 @@ class RingOperation(msgspec.Struct, eq=False):
         return tuple(up)
 
     def _no_quorum(self) -> MicroosError:
-        ring, context = self.context.ring, self.context
+        """Return an error that says which of the slot's owners are missing, and what to do."""
+        context = self.context
+        ring = context.ring
         if not ring.replica_sets[self.slot]:
             # A coordinator sends this error to the caller, whose own ring may have formed.
             return NoQuorumError(
@@ -299,32 +307,41 @@ class RingOperation(msgspec.Struct, eq=False):
                 f"{context.name_of(context.me.node_id)}; wait until that node is ready",
                 reason="replicas",
             )
+
         owners = ring.all_owners[self.slot]
-        decommissioned = [owner for owner in owners if owner in ring.decommissioned]
-        dead = [o for o in owners if not context.is_up(o) and o not in decommissioned]
-        silent = [
-            o
-            for o in {**self._outstanding, **self._to_retry}
-            if o not in dead and o not in decommissioned
-        ]
+        decommissioned = []
+        dead = []
+        for owner in owners:
+            if owner in ring.decommissioned:
+                decommissioned.append(owner)
+            elif not context.is_up(owner):
+                dead.append(owner)
+        unanswered = self._outstanding | self._to_retry
+        silent = [owner for owner in unanswered if owner not in dead + decommissioned]
+
         if dead:
             advice = "restart the dead nodes, or remove them with `microos ring force-remove NODE`"
         elif silent:
             advice = "check that these nodes are healthy and reachable"
         else:
             advice = "the key's replicas are being replaced, so try again shortly"
-        kinds = {"dead": dead, "not responding": silent, "decommissioned": decommissioned}
-        missing = "; ".join(
-            f"{kind}: {', '.join(context.name_of(owner.node_id) for owner in found)}"
-            for kind, found in kinds.items()
-            if found
+        details = self._list_owners(
+            {"dead": dead, "not responding": silent, "decommissioned": decommissioned}
         )
-        details = f" ({missing})" if missing else ""
         return NoQuorumError(
             f"could not reach a majority of the {len(owners)} replicas of slot "
             f"{self.slot}{details}; {advice}",
             reason="replicas",
         )
+
+    def _list_owners(self, owners_by_state: dict[str, list[ReplicaOwner]]) -> str:
+        """Return a remark such as " (dead: a, b; not responding: c)", or "" without any owners."""
+        parts = []
+        for state, owners in owners_by_state.items():
+            if owners:
+                names = ", ".join(self.context.name_of(owner.node_id) for owner in owners)
+                parts.append(f"{state}: {names}")
+        return f" ({'; '.join(parts)})" if parts else ""
 
 
 def owners_full_error(entry: bytes) -> MicroosError:

@@ -129,53 +129,72 @@ def placement_table(
     if not replicas:
         return ((),) * SLOTS
     cache = cache or PlacementCache()
-    arguments = replicas, [(m.node_id, m.weight, m.host, m.zone, m.region) for m in ordered]
+    # Boot IDs don't affect the table, so a member's restart leaves these arguments unchanged.
+    placed_by = [
+        (member.node_id, member.weight, member.host, member.zone, member.region)
+        for member in ordered
+    ]
+    arguments = (replicas, placed_by)
     last_arguments, last_table = cache.last
     if last_arguments == arguments:
         return last_table
-    score = cache.scores_for(ordered)
-    paths = [_path(member) for member in ordered]
-    quota, per_slot_max = replica_quotas(ordered, replicas)
-    replicas_cap = [ceil(quota[path] * _CAP) for path in paths]
-    primaries_cap = [ceil(quota[path] / replicas * _CAP) for path in paths]
-    domains = _domains_of(paths, per_slot_max)
-    assigned = [0] * len(ordered)
-    replica_sets: list[tuple[int, ...]] = [()] * SLOTS
-    # In a small cluster, most slots ask the same few questions.
-    known_fits: dict[tuple[int, tuple[int, ...]], bool] = {}
-
-    def fits(index: int, replica_set: tuple[int, ...]) -> bool:
-        found = known_fits.get((index, replica_set))
-        if found is None:
-            found = index not in replica_set and not any(_crowding(domains[index], replica_set))
-            known_fits[index, replica_set] = found
-        return found
-
-    # The sort is stable, so ties are broken by node ID.
-    of_slot = zip(*score, strict=True)
-    indexes = range(len(ordered))
-    candidates = [sorted(indexes, key=slot.__getitem__, reverse=True) for slot in of_slot]
-
-    for rank in range(replicas):
-        # Replicas at rank 0 are primaries, so both the primary cap and the replica cap apply.
-        cap = [min(caps) for caps in zip(replicas_cap, primaries_cap, strict=True)]
-        cap = replicas_cap if rank else cap
-        for slot in _slot_order():
-            replica_set = replica_sets[slot]
-            for chosen in candidates[slot]:
-                if assigned[chosen] < cap[chosen] and fits(chosen, replica_set):
-                    break
-            else:
-                # Ties go to the first candidate, which has the highest score.
-                chosen = min(
-                    (index for index in candidates[slot] if index not in replica_set),
-                    key=lambda index: _crowding(domains[index], replica_set),
-                )
-            replica_sets[slot] = (*replica_set, chosen)
-            assigned[chosen] += 1
-    table = tuple(replica_sets)
+    table = _TableBuilder(ordered, replicas).build(cache.scores_for(ordered))
     cache.last = arguments, table
     return table
+
+
+class _TableBuilder:
+    """Computes one placement table. Members are identified by their index in the sorted list."""
+
+    def __init__(self, members: Sequence[RingMember], replicas: int) -> None:
+        self._replicas = replicas
+        paths = [_path(member) for member in members]
+        quota, per_slot_max = replica_quotas(members, replicas)
+        self._replica_caps = [ceil(quota[path] * _CAP) for path in paths]
+        self._primary_caps = [ceil(quota[path] / replicas * _CAP) for path in paths]
+        self._domains = _domains_of(paths, per_slot_max)
+        self._assigned = [0] * len(members)
+        """The number of replicas that each member has been given so far."""
+        self._fits_cache: dict[tuple[int, tuple[int, ...]], bool] = {}
+        """The results of `_fits`. In a small cluster, most slots ask the same few questions."""
+
+    def build(self, member_scores: Sequence[Sequence[int]]) -> PlacementTable:
+        """Assign the first owner of every slot, then the second, and so on."""
+        # Rank the members for each slot. The sort is stable, so ties are broken by node ID.
+        indexes = range(len(member_scores))
+        rankings = [
+            sorted(indexes, key=slot_scores.__getitem__, reverse=True)
+            for slot_scores in zip(*member_scores, strict=True)
+        ]
+        replica_sets: list[tuple[int, ...]] = [()] * SLOTS
+        for rank in range(self._replicas):
+            # The first round assigns the primaries, whose cap is never above that for all replicas.
+            caps = self._primary_caps if rank == 0 else self._replica_caps
+            for slot in _slot_order():
+                chosen = self._choose(rankings[slot], replica_sets[slot], caps)
+                replica_sets[slot] += (chosen,)
+                self._assigned[chosen] += 1
+        return tuple(replica_sets)
+
+    def _choose(self, ranking: list[int], replica_set: tuple[int, ...], caps: list[int]) -> int:
+        """Return the best member to add to a replica set."""
+        for index in ranking:
+            if self._assigned[index] < caps[index] and self._fits(index, replica_set):
+                return index
+        # No member satisfies both its cap and the topology, so ignore the caps and take the one in
+        # the least crowded domains. Ties go to the first candidate, which has the highest score.
+        candidates = [index for index in ranking if index not in replica_set]
+        return min(candidates, key=lambda index: _crowding(self._domains[index], replica_set))
+
+    def _fits(self, index: int, replica_set: tuple[int, ...]) -> bool:
+        """Return whether a member can join a replica set without crowding a failure domain."""
+        fits = self._fits_cache.get((index, replica_set))
+        if fits is None:
+            fits = index not in replica_set and not any(
+                _crowding(self._domains[index], replica_set)
+            )
+            self._fits_cache[index, replica_set] = fits
+        return fits
 
 
 class _FailureDomain(NamedTuple):
@@ -188,16 +207,16 @@ def _domains_of(
     paths: Sequence[TopologyPath], per_slot_max: Mapping[TopologyPath, int]
 ) -> list[list[_FailureDomain]]:
     """Return each member's region, zone and host, in that order."""
-    prefixes = [[path[:size] for size in range(1, NODE_LEVEL)] for path in paths]
-    members: dict[TopologyPath, list[int]] = {}
-    for index, own in enumerate(prefixes):
-        for prefix in own:
-            members.setdefault(prefix, []).append(index)
+    domain_paths = [[path[:level] for level in range(1, NODE_LEVEL)] for path in paths]
+    indexes_by_domain: dict[TopologyPath, list[int]] = {}
+    for index, member_domains in enumerate(domain_paths):
+        for path in member_domains:
+            indexes_by_domain.setdefault(path, []).append(index)
     domains = {
-        prefix: _FailureDomain(frozenset(found), per_slot_max[prefix])
-        for prefix, found in members.items()
+        path: _FailureDomain(frozenset(indexes), per_slot_max[path])
+        for path, indexes in indexes_by_domain.items()
     }
-    return [[domains[prefix] for prefix in own] for own in prefixes]
+    return [[domains[path] for path in member_domains] for member_domains in domain_paths]
 
 
 def _crowding(domains: Sequence[_FailureDomain], replica_set: Sequence[int]) -> list[bool]:
@@ -218,18 +237,25 @@ def replica_quotas(
         Two mappings keyed by path: the ideal number of replicas overall, and the maximum
         number of replicas of any one slot.
     """
+    # The empty path is the root of the tree, which holds everything.
     quota: dict[TopologyPath, Fraction] = {(): Fraction(SLOTS * replicas)}
     per_slot_max: dict[TopologyPath, int] = {(): replicas}
-    for size in range(1, NODE_LEVEL + 1):
-        groups: dict[TopologyPath, dict[TopologyPath, int]] = {}
+    for level in range(1, NODE_LEVEL + 1):
+        weights_by_parent: dict[TopologyPath, dict[TopologyPath, int]] = {}
         for member in members:
-            path = _path(member)[:size]
-            weights = groups.setdefault(path[:-1], {})
+            path = _path(member)[:level]
+            weights = weights_by_parent.setdefault(path[:-1], {})
             weights[path] = weights.get(path, 0) + member.weight
-        for group, weights in groups.items():
-            each = 1 if size == NODE_LEVEL else -(-per_slot_max[group] // len(weights))
-            quota |= split_by_weight(weights, quota[group], Fraction(SLOTS * each))
-            per_slot_max |= dict.fromkeys(weights, each)
+
+        for parent, weights in weights_by_parent.items():
+            # A parent spreads each slot's replicas evenly over its children, which limits the
+            # share of even the heaviest child. A node never has two replicas of one slot.
+            if level == NODE_LEVEL:
+                child_max = 1
+            else:
+                child_max = ceil(Fraction(per_slot_max[parent], len(weights)))
+            quota |= split_by_weight(weights, quota[parent], ceiling=Fraction(SLOTS * child_max))
+            per_slot_max |= dict.fromkeys(weights, child_max)
     return quota, per_slot_max
 
 

@@ -47,12 +47,13 @@ Source: the health score comes from Lifeguard (arXiv:1707.00788).
 from collections import deque
 from collections.abc import Collection, Iterable
 from math import inf
+from typing import NamedTuple
 
 import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos._base.types import NodeId, Revision
+from microos._base.types import NodeId
 from microos.ring.diagnostics import PlannerDiagnostic, RingRemovalsHeld
 from microos.ring.epochs import (
     REPLICAS,
@@ -68,7 +69,7 @@ from microos.ring.epochs import (
 from microos.ring.placement import digest
 from microos.ring.quorum import has_lost_majority, quorum_size
 from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
-from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, slot_set
+from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, has_slot, slot_set
 from microos.settings import RingSettings
 
 SETTLE_INTERVAL = 0.25
@@ -110,6 +111,13 @@ class PlannerEffects(msgspec.Struct, frozen=True):
     diagnostics: tuple[PlannerDiagnostic, ...] = ()
 
 
+class _EpochPlan(NamedTuple):
+    """The contents of the next epoch."""
+
+    members: tuple[RingMember, ...]
+    decommissioned: tuple[ReplicaOwner, ...]
+
+
 class RingPlanner:
     """Decides which ring changes the leader proposes. It is discarded when leadership is lost."""
 
@@ -123,9 +131,12 @@ class RingPlanner:
         self._owners: dict[ReplicaOwner, None] = {}
         """Every current or next owner of any slot."""
         self._reports: dict[ReplicaOwner, InSyncReport] = {}
-        self._plan: tuple[tuple[RingMember, ...], tuple[ReplicaOwner, ...]] | None = None
-        """The members and decommissioned owners to propose when the batch window closes."""
-        self._plan_since = self._plan_changed = -inf
+        self._plan: _EpochPlan | None = None
+        """What to propose when the batch window closes."""
+        self._plan_since = -inf
+        """When the first of the changes in the plan was noticed."""
+        self._plan_changed = -inf
+        """When the latest of them was noticed."""
         self._epoch_at = -inf
         """When the planner received the latest epoch."""
         self._paused_at = -inf
@@ -193,6 +204,7 @@ class RingPlanner:
     def _on_state(self, state: RingState, now: float) -> None:
         if state.number != self._state.number:
             self._epoch_at = now
+            # A removal only counts against the limit once its epoch has been committed.
             kept = {member.node_id for member in state.members}
             self._removed.extend(
                 (now, member.domain)
@@ -210,12 +222,12 @@ class RingPlanner:
         }
 
     def _on_report(self, report: InSyncReport) -> None:
-        known = self._reports.get(report.owner)
         if len(report.synced) != SLOT_SET_BYTES or not self._is_useful(report):
             return
-        if known is None and len(self._reports) >= REPORTS_MAX:
+        previous = self._reports.get(report.owner)
+        if previous is None and len(self._reports) >= REPORTS_MAX:
             return
-        if known is None or known.revision <= report.revision:
+        if previous is None or previous.revision <= report.revision:
             self._reports[report.owner] = report
 
     def _is_useful(self, report: InSyncReport) -> bool:
@@ -244,34 +256,58 @@ class RingPlanner:
     # Epochs.
 
     def _propose(self, now: float) -> ProposeRingEpoch | PauseRing | ResumeRing | None:
+        """Return the command that the members' states call for, if it is time to submit one."""
         state = self._state
         dead = self._dead(member.owner for member in state.members)
-        limit = self._limit(now)
+        limit = self._removal_limit(now)
         if state.paused:
             return ResumeRing() if self._may_resume(dead, limit, now) else None
+
+        # All dead members count against the limit, even those that aren't due for replacement yet,
+        # because the members behind a partition aren't all declared dead at the same moment.
         due = self._due(dead, now)
-        if due and len(dead) + len(self._removed) > limit and not self._is_one_domain(dead):
+        exceeds_limit = len(dead) + len(self._removed) > limit
+        if due and exceeds_limit and not self._is_one_domain(dead):
             self._diagnostics.append(RingRemovalsHeld(tuple(dead), limit))
             return PauseRing(PAUSE_REASON)
-        members = self._members(due, now) or self._members(due, inf)
-        plan = (members, self._departed(members))
-        if plan == (state.members, ()) or not plan[0]:
+
+        plan = self._plan_epoch(due, now)
+        if plan is None:
             self._plan = None
             return None
+        propose_at = self._debounce(plan, now)
+        if now < propose_at:
+            self._wake_by(propose_at)
+            return None
+        self._removing = tuple(due)
+        return ProposeRingEpoch(
+            state.number + 1, plan.members, plan.decommissioned, digest(plan.members, REPLICAS)
+        )
+
+    def _plan_epoch(self, due: list[NodeId], now: float) -> _EpochPlan | None:
+        """Return the next epoch, or None if it would change nothing or have no members."""
+        members = self._members(due, now)
+        if not members:
+            # Processes on probation are better than none, so act as if it had ended.
+            members = self._members(due, now=inf)
+        departed = self._departed(members)
+        is_unchanged = members == self._state.members and not departed
+        if is_unchanged or not members:
+            return None
+        return _EpochPlan(members, departed)
+
+    def _debounce(self, plan: _EpochPlan, now: float) -> float:
+        """Record the latest plan, and return when to propose it."""
         if self._plan is None:
             self._plan_since = now
         if plan != self._plan:
-            self._plan, self._plan_changed = plan, now
-        due_at = min(
-            self._plan_changed + self._settings.batch_window,
-            self._plan_since + self._settings.batch_window_max,
-        )
-        due_at = max(due_at, self._epoch_at + self._settings.batch_window_max)
-        if now < due_at:
-            self._wake_by(due_at)
-            return None
-        self._removing = tuple(due)
-        return ProposeRingEpoch(state.number + 1, *plan, digest(plan[0], REPLICAS))
+            self._plan = plan
+            self._plan_changed = now
+        quiet_at = self._plan_changed + self._settings.batch_window
+        overdue_at = self._plan_since + self._settings.batch_window_max
+        # However urgent the plan is, consecutive epochs keep a minimum distance.
+        earliest = self._epoch_at + self._settings.batch_window_max
+        return max(earliest, min(quiet_at, overdue_at))
 
     def _may_resume(self, dead: Collection[NodeId], limit: int, now: float) -> bool:
         """Return whether the ring was paused by the planner and can now be resumed."""
@@ -301,16 +337,16 @@ class RingPlanner:
 
     def _dead(self, owners: Iterable[ReplicaOwner]) -> dict[NodeId, float]:
         """Return the nodes of the owners that appear dead, each with the time when that began."""
-        found: dict[NodeId, float] = {}
+        dead_since: dict[NodeId, float] = {}
         for owner in owners:
-            view = self._views.get(owner.node_id)
             if owner in self._state.decommissioned:
                 continue
+            view = self._views.get(owner.node_id)
             if view is None:
-                found[owner.node_id] = self._missing[owner.node_id]
+                dead_since[owner.node_id] = self._missing[owner.node_id]
             elif view.state == "dead" and not self._is_outdated(view):
-                found[owner.node_id] = view.since
-        return found
+                dead_since[owner.node_id] = view.since
+        return dead_since
 
     def _due(self, dead: dict[NodeId, float], now: float) -> list[NodeId]:
         """Return the dead members whose replacement delay has elapsed."""
@@ -322,11 +358,16 @@ class RingPlanner:
                 self._wake_by(since + wait)
         return [node_id for node_id, since in dead.items() if since + wait <= now]
 
-    def _limit(self, now: float) -> int:
+    def _removal_limit(self, now: float) -> int:
         """Return how many dead members may be removed within `REMOVAL_WINDOW`."""
-        while self._removed and self._removed[0][0] + REMOVAL_WINDOW <= now:
+        while self._removed:
+            removed_at, _ = self._removed[0]
+            if now < removed_at + REMOVAL_WINDOW:
+                break
             self._removed.popleft()
-        return max(1, (len(self._state.members) + len(self._removed) - 1) // 2)
+        # Recently removed members still count toward the size of which we may remove a minority.
+        size = len(self._state.members) + len(self._removed)
+        return max(1, (size - 1) // 2)
 
     def _is_on_probation(self, view: RingMemberView, now: float) -> bool:
         """Return whether a new process must stay up longer before it may own keys."""
@@ -339,52 +380,67 @@ class RingPlanner:
 
     def _members(self, due: list[NodeId], now: float) -> tuple[RingMember, ...]:
         """Return the next epoch's members, sorted by node ID and excluding those in `due`."""
-        members = {member.node_id: member for member in self._state.members}
-        for node_id in due:
-            del members[node_id]
-        for member in self._state.members:
-            view = self._views.get(member.node_id)
-            left = view is not None and view.state == "left" and not self._is_outdated(view)
-            if left or member.owner in self._state.decommissioned:
-                members.pop(member.node_id, None)
+        members = self._remaining_members(due)
+        # Each node that is alive is considered afresh, because it may have restarted, withdrawn or
+        # changed its weight. The others stay as they are, inside or outside the ring.
         on_probation: list[RingMember] = []
         for view in self._views.values():
             if view.state != "alive" or self._is_outdated(view):
                 continue
-            before = members.pop(view.node_id, None)
-            is_new = before is None or before.boot != view.boot
             member = view.as_member()
-            if before is not None and before.boot == view.boot:
-                member = msgspec.structs.replace(member, incarnation=before.incarnation)
-            if (
-                view.participate
-                and is_valid_member(member)
-                and member.owner not in self._state.decommissioned
-                and len(members) < limits.RING_MEMBERS_MAX
-            ):
-                if is_new and self._is_on_probation(view, now):
-                    on_probation.append(member)
-                else:
-                    members[view.node_id] = member
+            previous = members.pop(view.node_id, None)
+            is_new = True
+            if previous is not None and previous.boot == view.boot:
+                is_new = False
+                # Refuting a suspicion raises the incarnation, which must not cause a new epoch.
+                member = msgspec.structs.replace(member, incarnation=previous.incarnation)
+            if not self._is_eligible(view, member) or len(members) >= limits.RING_MEMBERS_MAX:
+                continue
+            if is_new and self._is_on_probation(view, now):
+                on_probation.append(member)
+            else:
+                members[view.node_id] = member
+
+        # One process on probation may complete the replica sets, since it can't be their majority.
         if on_probation and len(members) == REPLICAS - 1:
-            members[on_probation[0].node_id] = on_probation[0]
+            admitted = on_probation[0]
+            members[admitted.node_id] = admitted
         return tuple(members[node_id] for node_id in sorted(members))
+
+    def _remaining_members(self, due: list[NodeId]) -> dict[NodeId, RingMember]:
+        """Return the members that aren't due for replacement, gone or decommissioned."""
+        remaining = {}
+        for member in self._state.members:
+            view = self._views.get(member.node_id)
+            has_left = view is not None and view.state == "left" and not self._is_outdated(view)
+            is_decommissioned = member.owner in self._state.decommissioned
+            if not (member.node_id in due or has_left or is_decommissioned):
+                remaining[member.node_id] = member
+        return remaining
+
+    def _is_eligible(self, view: RingMemberView, member: RingMember) -> bool:
+        """Return whether a node wants to own keys, and the state machine would accept it."""
+        return (
+            view.participate
+            and is_valid_member(member)
+            and member.owner not in self._state.decommissioned
+        )
 
     def _departed(self, members: tuple[RingMember, ...]) -> tuple[ReplicaOwner, ...]:
         """Return the owners to decommission because they left, or restarted without rejoining.
 
         Owners that are replaced by a newer boot in `members` are not included.
         """
-        found = []
-        boots = {member.node_id: member.boot for member in members}
+        departed = []
+        member_ids = {member.node_id for member in members}
         for owner in self._owners:
             view = self._views.get(owner.node_id)
             if view is None or self._is_outdated(view) or owner in self._state.decommissioned:
                 continue
-            restarted = view.boot not in (0, owner.boot) and owner.node_id not in boots
-            if view.state == "left" or restarted:
-                found.append(owner)
-        return tuple(found)
+            has_restarted = view.boot not in (0, owner.boot)  # 0 is an unknown boot ID.
+            if view.state == "left" or (has_restarted and owner.node_id not in member_ids):
+                departed.append(owner)
+        return tuple(departed)
 
     def _is_outdated(self, view: RingMemberView) -> bool:
         """Return whether gossip's view of a node is older than the boot recorded in the ring."""
@@ -403,19 +459,26 @@ class RingPlanner:
         absent = self._due(self._dead(self._owners), now)
         if not absent:
             return None
-        slots = []
-        for slot in state.joint():
-            former = state.current[slot]
-            remaining = [owner for owner in former if owner not in state.decommissioned]
-            if not remaining or not has_lost_majority(former, state.decommissioned):
-                continue
-            live = sum(map(self._is_live, state.next[slot]))
-            has_quorum = live >= quorum_size(len(state.next[slot]))
-            if has_quorum and all(owner.node_id in absent for owner in remaining):
-                slots.append(slot)
+        slots = [slot for slot in state.joint() if self._should_fence(slot, absent)]
         return FenceSlots(slot_set(slots), state.revision) if slots else None
 
+    def _should_fence(self, slot: int, absent: Collection[NodeId]) -> bool:
+        state = self._state
+        current = state.current[slot]
+        # If a majority might still be running, it could go on serving the slot behind a partition.
+        if not has_lost_majority(current, state.decommissioned):
+            return False
+        remaining = [owner for owner in current if owner not in state.decommissioned]
+        if not remaining:
+            return False  # There is nobody to wait for, so the slot settles by itself.
+        if not all(owner.node_id in absent for owner in remaining):
+            return False
+        # Giving up the data only helps if the next owners can then serve the slot.
+        live_successors = [owner for owner in state.next[slot] if self._is_live(owner)]
+        return len(live_successors) >= quorum_size(len(state.next[slot]))
+
     def _settle(self, now: float) -> SettleSlots | None:
+        """Return a command for the migrating slots whose next owners are in sync."""
         state = self._state
         joint = state.joint()
         if not joint:
@@ -424,38 +487,46 @@ class RingPlanner:
             self._wake_by(self._settle_at)
             return None
         self._settle_at = now + SETTLE_INTERVAL
-        live = {owner: self._is_live(owner) for owner in self._owners}
-        synced = {
-            owner: (report.revision, int.from_bytes(report.synced, "little"))
-            for owner, report in self._reports.items()
-        }
-        slots, lossy = [], []
-        for slot in joint:
-            replica_set, position = state.next[slot], state.positions[slot]
-            have, is_awaited = 0, False
-            for owner in replica_set:
-                revision, bits = synced.get(owner, (Revision(-1), 0))
-                if live[owner] and revision >= position and bits >> slot & 1:
-                    have += 1
-                elif live[owner] and not self._views[owner.node_id].is_full:
-                    is_awaited = True
-            if is_awaited or have < quorum_size(len(replica_set)):
-                continue
-            slots.append(slot)
-            if has_lost_majority(state.current[slot], state.decommissioned):
-                lossy.append(slot)
+
+        live = {owner for owner in self._owners if self._is_live(owner)}
+        slots = [slot for slot in joint if self._can_settle(slot, live)]
         if not slots:
             return None
-        return SettleSlots(slot_set(slots), state.revision, slot_set(lossy) if lossy else b"")
+        lossy = [
+            slot for slot in slots if has_lost_majority(state.current[slot], state.decommissioned)
+        ]
+        lossy_set = slot_set(lossy) if lossy else b""
+        return SettleSlots(slot_set(slots), seen=state.revision, lossy=lossy_set)
+
+    def _can_settle(self, slot: int, live: Collection[ReplicaOwner]) -> bool:
+        """Return whether a quorum of the next owners is in sync, and none is still awaited."""
+        replica_set = self._state.next[slot]
+        in_sync = 0
+        is_awaited = False
+        for owner in replica_set:
+            if owner not in live:
+                continue
+            if self._has_reported_in_sync(owner, slot):
+                in_sync += 1
+            elif not self._views[owner.node_id].is_full:
+                is_awaited = True
+        return not is_awaited and in_sync >= quorum_size(len(replica_set))
+
+    def _has_reported_in_sync(self, owner: ReplicaOwner, slot: int) -> bool:
+        report = self._reports.get(owner)
+        # A report from before the slot's last change says nothing about the present migration.
+        if report is None or report.revision < self._state.positions[slot]:
+            return False
+        return has_slot(report.synced, slot)
 
     def _is_live(self, owner: ReplicaOwner) -> bool:
         """Return whether an owner may still respond, so its slots can't settle without it."""
         view = self._views.get(owner.node_id)
         if owner in self._state.decommissioned or view is None:
             return False
-        if view.boot != owner.boot and not self._is_outdated(view):
-            return False
-        return self._is_outdated(view) or view.state in ("alive", "suspect")
+        if self._is_outdated(view):
+            return True  # Gossip hasn't heard of the node's latest boot yet.
+        return view.boot == owner.boot and view.is_up
 
     def check(self) -> None:
         """Assert all invariants."""

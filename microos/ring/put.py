@@ -16,7 +16,7 @@ owner instead of one version per key.
 
 from __future__ import annotations
 
-from microos.errors import UncertainError
+from microos.errors import MicroosError, UncertainError
 from microos.ring.entry import NO_VERSION, version_bytes, version_of, version_to_int
 from microos.ring.messages import (
     AnyRingResponse,
@@ -38,8 +38,9 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     was_sent: bool = False
     """Whether an owner may have stored the entry, in this attempt or an earlier one."""
     acks: int = 0
-    _full: bool = False
-    _is_late: bool = False
+    _has_full_owner: bool = False
+    """Whether an owner rejected the entry because it is out of memory."""
+    _is_too_old: bool = False
     """Whether an owner rejected the entry because it could resurrect a deleted value."""
 
     def __post_init__(self) -> None:
@@ -51,6 +52,7 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
         return version_of(self.entry) != NO_VERSION
 
     def begin(self, now: float) -> None:
+        # A restart forgets the outstanding requests, which their owners may yet execute.
         self.was_sent |= self._is_in_flight()
         super().begin(now)
 
@@ -70,16 +72,19 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     def _begin(self, now: float) -> None:
         self.acks = 0
         replica_sets = self.context.ring.replica_sets[self.slot]
-        # Even while the slot is migrating, it is sufficient to read the version clocks of a quorum
-        # of the current owners, because every acknowledged write has reached such a quorum.
-        up = self._start_votes(replica_sets if self._has_version else replica_sets[:1])
+        if not self._has_version:
+            # Even while the slot is migrating, it is sufficient to read the clocks of a quorum of
+            # the current owners, because every acknowledged write has reached such a quorum.
+            replica_sets = replica_sets[:1]
+        up = self._start_votes(replica_sets)
         if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
             return
         self._send_to_all(up)
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
-        boot, revision = owner.boot, self.revision
+        boot = owner.boot
+        revision = self.revision
         if not self._has_version:
             return KeyReadRequest(boot, revision, stamp, self.slot, self.name, head_only=True)
         return KeyWriteRequest(
@@ -90,8 +95,8 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
         if not self._has_version:
             self._clock_received(owner, response, now)
         elif response.code & (ReplicaCode.FULL | ReplicaCode.TOO_OLD):
-            self._full |= bool(response.code & ReplicaCode.FULL)
-            self._is_late |= bool(response.code & ReplicaCode.TOO_OLD)
+            self._has_full_owner |= bool(response.code & ReplicaCode.FULL)
+            self._is_too_old |= bool(response.code & ReplicaCode.TOO_OLD)
             self._owner_failed(owner, now)
         else:
             self.acks += 1
@@ -117,28 +122,35 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
         self.was_sent |= self._has_version
 
     def _is_possible(self) -> bool:
-        is_open = bool(self._outstanding or self._to_retry)
+        expects_responses = bool(self._outstanding or self._to_retry)
+        if self.consistency_one:
+            return expects_responses
+        if self.votes.possible:
+            return True
         # After an out-of-memory rejection, wait for the remaining responses: if every replica
         # rejects the write, it is known not to have been applied.
-        return is_open if self.consistency_one else self.votes.possible or (self._full and is_open)
+        return self._has_full_owner and expects_responses
 
     def _fail(self, now: float) -> None:
-        if self.was_sent or self._is_in_flight() or self._is_late:
-            advice = "retry put() with the version= argument"
-            if self._is_late:
-                advice = "retry put() without the version= argument if the value is missing"
-            cause = f", because {OWNERS_FULL}" if self._full else ""
-            self.context.finish(
-                self,
-                UncertainError(
-                    f"the write was not confirmed by enough replicas ({self.acks} "
-                    f"acknowledged){cause}; it may still take effect, so read the key to check, or "
-                    f"{advice}",
-                    acks=self.acks,
-                    version=version_to_int(version_of(self.entry)),
-                ),
-            )
-        elif self._full:
-            self.context.finish(self, owners_full_error(self.entry))
+        error: MicroosError
+        if self.was_sent or self._is_in_flight() or self._is_too_old:
+            error = self._uncertain_error()
+        elif self._has_full_owner:
+            error = owners_full_error(self.entry)
         else:
-            self.context.finish(self, self._no_quorum())
+            error = self._no_quorum()
+        self.context.finish(self, error)
+
+    def _uncertain_error(self) -> UncertainError:
+        if self._is_too_old:
+            # The owners would reject the same version again.
+            advice = "retry put() without the version= argument if the value is missing"
+        else:
+            advice = "retry put() with the version= argument"
+        cause = f", because {OWNERS_FULL}" if self._has_full_owner else ""
+        return UncertainError(
+            f"the write was not confirmed by enough replicas ({self.acks} acknowledged){cause}; "
+            f"it may still take effect, so read the key to check, or {advice}",
+            acks=self.acks,
+            version=version_to_int(version_of(self.entry)),
+        )

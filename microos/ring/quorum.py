@@ -74,7 +74,8 @@ class QuorumTracker:
         if owner in self.owners:
             bit = 1 << self.owners.index(owner)
             for index in range(len(self._masks)):
-                if synced or index:
+                is_next_set = index == 1
+                if synced or is_next_set:
                     self._yes[index] |= bit
                 else:
                     self._no[index] |= bit
@@ -89,24 +90,32 @@ class QuorumTracker:
     @property
     def done(self) -> bool:
         """Whether every replica set has reached a quorum."""
-        masks, yes, need = self._masks, self._yes, self._needed
+        masks = self._masks
+        yes = self._yes
+        needed = self._needed
         if len(masks) == 1:
-            return yes[0].bit_count() >= need[0]
-        return bool(masks) and (
-            (yes[0] & masks[0]).bit_count() >= need[0]
-            and (yes[1] & masks[1]).bit_count() >= need[1]
-        )
+            return yes[0].bit_count() >= needed[0]
+        if not masks:
+            return False
+        current_votes = (yes[0] & masks[0]).bit_count()
+        next_votes = (yes[1] & masks[1]).bit_count()
+        return current_votes >= needed[0] and next_votes >= needed[1]
 
     @property
     def possible(self) -> bool:
         """Whether every replica set has reached a quorum or can still reach one."""
-        masks, yes, no, need = self._masks, self._yes, self._no, self._needed
+        masks = self._masks
+        yes = self._yes
+        no = self._no
+        needed = self._needed
+        # An owner that has voted still counts if it fails afterwards.
         if len(masks) == 1:
-            return (masks[0] & (yes[0] | ~no[0])).bit_count() >= need[0]
-        return bool(masks) and all(
-            (masks[index] & (yes[index] | ~no[index])).bit_count() >= need[index]
-            for index in (0, 1)
-        )
+            return (masks[0] & (yes[0] | ~no[0])).bit_count() >= needed[0]
+        if not masks:
+            return False
+        current_votes_max = (masks[0] & (yes[0] | ~no[0])).bit_count()
+        next_votes_max = (masks[1] & (yes[1] | ~no[1])).bit_count()
+        return current_votes_max >= needed[0] and next_votes_max >= needed[1]
 
     def check(self) -> None:
         """Assert all invariants."""

@@ -29,7 +29,7 @@ purged until every owner has stored it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from microos._base import limits
 from microos.ring.entry import (
@@ -80,6 +80,16 @@ class Abstention:
 ABSTAINS = Abstention()
 
 
+class WriteRejection(NamedTuple):
+    """The reason why a replica didn't store an entry."""
+
+    code: int
+    newer_header: bytes | None = None
+    """For `NEWER_VERSION`, the header of the entry that the replica has instead."""
+    promised: bytes = b""
+    """For `REJECTED`, the newer ballot that the replica has promised."""
+
+
 class Replica:
     """The slot replicas stored on one node, and the handlers for requests that access them."""
 
@@ -107,35 +117,44 @@ class Replica:
 
     def change_ring(self, ring: Ring) -> list[int]:
         """Switch to a newer ring and return the slots that changed."""
-        before = self.ring
-        if ring.revision <= before.revision:
+        old = self.ring
+        if ring.revision <= old.revision:
             return []
-        self._is_changing_ring = True  # See `peek`.
-        changed = [s for s in range(SLOTS) if ring.positions[s] != before.positions[s]]
+        # Other threads may be in `peek`, which relies on the flag being set before anything
+        # changes, and on `self.ring` being replaced before the flag is cleared.
+        self._is_changing_ring = True
+        changed = [slot for slot in range(SLOTS) if ring.positions[slot] != old.positions[slot]]
         for slot in changed:
-            if ring.resets[slot] > before.revision and not self._has_last_copy(ring, slot):
-                self.store.drop(slot)
-            if self._still_votes(ring, slot):
-                self.synced[slot] = None
-            else:
-                self.synced.pop(slot, None)
-        for slot in changed:
-            self.ready.pop(slot, None)
+            self._change_slot(ring, slot)
         if self.restored is not None and ring.restorer == self.me.boot:
             self.restored.watched = self.store.watched
             self.store = self.restored
             self.restored = None
-        if changed and self._promises:
-            # Discard the Paxos promises for the changed slots, since requests based on an older
-            # ring revision are rejected anyway.
-            changed_slots = dict.fromkeys(changed)
-            self._promises = {
-                key: ballot for key, ballot in self._promises.items() if key[0] not in changed_slots
-            }
+        self._discard_promises(set(changed))
         self.ring = ring
         self._is_changing_ring = False
         self._current_count = sum(self.me in ring.current(slot) for slot in range(SLOTS))
         return changed
+
+    def _change_slot(self, ring: Ring, slot: int) -> None:
+        """Update one replica for a new ring, while `self.ring` is still the old one."""
+        has_been_reset = ring.resets[slot] > self.ring.revision
+        if has_been_reset and not self._has_last_copy(ring, slot):
+            self.store.drop(slot)
+        if self._still_votes(ring, slot):
+            self.synced[slot] = None
+        else:
+            self.synced.pop(slot, None)
+        # Being ready only holds for one position. This comes last because the checks above use it.
+        self.ready.pop(slot, None)
+
+    def _discard_promises(self, changed_slots: set[int]) -> None:
+        """Forget the slots' promises, since ballots from an older ring are rejected anyway."""
+        self._promises = {
+            (slot, name): ballot
+            for (slot, name), ballot in self._promises.items()
+            if slot not in changed_slots
+        }
 
     def _has_last_copy(self, ring: Ring, slot: int) -> bool:
         """Return whether this node was filled for a slot whose owners then all died.
@@ -153,32 +172,33 @@ class Replica:
         have passed, however, this node may have left and rejoined in the meantime, so it may have
         missed acknowledged writes even though the replica set appears unchanged.
         """
-        old, current = self.ring.replica_sets[slot], ring.current(slot)
+        old = self.ring
+        current = ring.current(slot)
         if self.me not in current:
             return False
         if ring.number == 1:
             return True  # No writes can precede the first ring epoch.
         if ring.resets[slot] == ring.positions[slot]:
             return True  # Writers ignore what this node acknowledged before it saw the reset.
-        if not old or ring.number > self.ring.number + 1:
+        has_missed_an_epoch = not old.replica_sets[slot] or ring.number > old.number + 1
+        if has_missed_an_epoch:
             return False
-        if current == old[0]:
+        if current == old.current(slot):
             return slot in self.synced
-        return current == old[-1] and slot in self.ready
+        # The slot has settled, so this node votes if it was ready to take over.
+        return current == old.next(slot) and slot in self.ready
 
     def is_in_sync(self, slot: int) -> bool:
         """Return whether the replica has copied all required entries from the other owners."""
-        replica_sets = self.ring.replica_sets[slot]
-        if len(replica_sets) == 2 and self.me in replica_sets[1]:
+        if self.me in self.ring.next(slot):
             return slot in self.ready
         return slot in self.synced
 
     def mark_in_sync(self, slot: int) -> None:
         """Mark the replica as in sync for the slot's latest replica sets."""
-        replica_sets = self.ring.replica_sets[slot]
-        if len(replica_sets) == 2 and self.me in replica_sets[1]:
+        if self.me in self.ring.next(slot):
             self.ready[slot] = None
-        if self.me in replica_sets[0]:
+        if self.me in self.ring.current(slot):
             self.synced[slot] = None
 
     # Reads in this process.
@@ -220,7 +240,7 @@ class Replica:
     ) -> ReplicaResponse:
         return ReplicaResponse(code, self.ring.revision, self.stamps.peek(now), entry, promised)
 
-    def _code(self, slot: int, revision: int) -> int:
+    def _ring_status(self, slot: int, revision: int) -> int:
         """Return a status code saying whether the sender's or this node's ring is outdated."""
         ring = self.ring
         if ring.positions[slot] > revision:
@@ -234,12 +254,13 @@ class Replica:
         copies the GC watermark while filling its replica, and the source's watermark must not
         increase after it has been copied.
         """
-        code = self._code(slot, revision)
+        code = self._ring_status(slot, revision)
         return code if slot in self.synced else code | ReplicaCode.UNSYNCED
 
     def _read(self, request: KeyReadRequest, now: float) -> ReplicaResponse:
-        slot, now_ms = request.slot, int(now * 1000.0)
-        code = self._code(slot, request.revision)
+        slot = request.slot
+        now_ms = int(now * 1000.0)
+        code = self._ring_status(slot, request.revision)
         if slot not in self.synced:
             code |= ReplicaCode.UNSYNCED
         entry = self.store.use(slot, request.name, now_ms)
@@ -248,62 +269,87 @@ class Replica:
         return self._respond(code, now, entry)
 
     def _read_many(self, request: MultiReadRequest, now: float) -> MultiReadResponse:
-        ring, revision, stamp = self.ring, request.revision, self.stamps.peek(now)
+        ring = self.ring
+        revision = request.revision
+        stamp = self.stamps.peek(now)
         if revision > ring.revision:
-            return MultiReadResponse(
-                ReplicaCode.BEHIND, ring.revision, stamp, (b"",) * len(request.names)
-            )
-        store, synced, positions = self.store, self.synced, ring.positions
+            # We can't tell which slots have changed in the newer ring, so abstain for every key.
+            no_votes = (b"",) * len(request.names)
+            return MultiReadResponse(ReplicaCode.BEHIND, ring.revision, stamp, no_votes)
+
+        store = self.store
+        synced = self.synced
+        positions = ring.positions
         now_ms = int(now * 1000.0)
-        size, wanted = 0, request.entries
         heads: list[bytes] = []
         entries: list[bytes | None] = []
+        entries_wanted = request.entries
+        page_size = 0
         for slot, name in request.names:
             entry = store.use(slot, name, now_ms)
-            heads.append(head_of(entry) if positions[slot] <= revision and slot in synced else b"")
-            if wanted:
-                size += len(entry or b"")
-                if entries and size > limits.KV_PAGE_BYTES:
-                    wanted = 0
-                else:
-                    wanted -= 1
-                    entries.append(entry and to_wire(entry, now_ms))
+            if positions[slot] <= revision and slot in synced:
+                heads.append(head_of(entry))
+            else:
+                heads.append(b"")  # This replica can't vote.
+            if not entries_wanted:
+                continue
+            if entry is not None:
+                page_size += len(entry)
+            # The first entry is sent however large it is.
+            if entries and page_size > limits.KV_PAGE_BYTES:
+                entries_wanted = 0
+            else:
+                entries_wanted -= 1
+                entries.append(None if entry is None else to_wire(entry, now_ms))
         return MultiReadResponse(ReplicaCode.OK, ring.revision, stamp, tuple(heads), tuple(entries))
 
     def _scan(self, request: ScanKeysRequest, now: float) -> ScanKeysResponse:
-        ring, stamp = self.ring, self.stamps.peek(now)
+        ring = self.ring
+        stamp = self.stamps.peek(now)
         if ring.revision > request.revision:
-            return ScanKeysResponse(ReplicaCode.NEWER_SLOT, ring.revision, stamp, (), b"")
+            return ScanKeysResponse(
+                ReplicaCode.NEWER_SLOT, ring.revision, stamp, names=(), partial=b""
+            )
         code = ReplicaCode.BEHIND if request.revision > ring.revision else ReplicaCode.OK
-        unsynced = [slot for slot in ring.holdings.get(self.me, ()) if slot not in self.synced]
+        unsynced = [slot for slot in ring.slots_of(self.me) if slot not in self.synced]
         names = self.store.scan(request.prefix, request.after, limits.KV_PAGE_NAMES)
         partial = slot_set(unsynced) if unsynced else b""
         return ScanKeysResponse(code, ring.revision, stamp, tuple(names), partial)
 
     def _write_many(self, request: MultiWriteRequest, now: float) -> MultiWriteResponse:
-        ring, revision, positions = self.ring, request.revision, self.ring.positions
+        ring = self.ring
+        revision = request.revision
         codes = bytearray()
         for slot, name, entry in request.entries:
             if revision < ring.resets[slot]:
+                # The writer may be passing on a value from before the reset.
                 codes.append(ReplicaCode.NEWER_SLOT)
                 continue
+            code = ReplicaCode.NEWER_SLOT if ring.positions[slot] > revision else ReplicaCode.OK
             rejection = self.write_entry(slot, name, entry, now, honors_promise=False)
-            code = ReplicaCode.NEWER_SLOT if positions[slot] > revision else ReplicaCode.OK
-            codes.append(code if rejection is None else code | rejection[0])
-        code = ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
+            if rejection is not None:
+                code |= rejection.code
+            codes.append(code)
+
+        # The response's own code says whether the sender may choose versions by our clock. We don't
+        # know for which slots it will do so, so all of our replicas must be in sync.
+        clock_code = ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
         if len(self.synced) < self._current_count:
-            code |= ReplicaCode.UNSYNCED
-        return MultiWriteResponse(code, ring.revision, self.stamps.peek(now), bytes(codes))
+            clock_code |= ReplicaCode.UNSYNCED
+        return MultiWriteResponse(clock_code, ring.revision, self.stamps.peek(now), bytes(codes))
 
     def _write(self, request: KeyWriteRequest, now: float) -> ReplicaResponse:
-        slot, name = request.slot, request.name
-        code = self._code(slot, request.revision)
+        slot = request.slot
+        code = self._ring_status(slot, request.revision)
         if request.revision < self.ring.resets[slot]:
+            # The writer may be passing on a value from before the reset. The code is `NEWER_SLOT`.
             return self._respond(code, now)
-        newer = self.write_entry(slot, name, request.entry, now, honors_promise=request.repair)
-        if newer is None:
+        rejection = self.write_entry(
+            slot, request.name, request.entry, now, honors_promise=request.repair
+        )
+        if rejection is None:
             return self._respond(code, now)
-        return self._respond(code | newer[0], now, *newer[1:])
+        return self._respond(code | rejection.code, now, rejection.newer_header, rejection.promised)
 
     def write_entry(
         self,
@@ -315,7 +361,7 @@ class Replica:
         honors_promise: bool,
         is_pulled: bool = False,
         is_fill: bool = False,
-    ) -> tuple[int, bytes | None, bytes] | None:
+    ) -> WriteRejection | None:
         """Store a received entry if it is newer than the local one.
 
         Args:
@@ -326,28 +372,33 @@ class Replica:
                 the memory headroom.
 
         Returns:
-            None if the entry is now stored, or a tuple of the rejection code, the newer entry's
-            header and the promised ballot.
+            None if the entry is now stored, and otherwise the reason why it isn't.
         """
         if self.is_frozen:
-            return ReplicaCode.FULL, None, b""
+            # The replicas have been saved, so the entry would be lost with this process.
+            return WriteRejection(ReplicaCode.FULL)
         now_ms = int(now * 1000.0)
         stored = self.store.get(slot, name, now_ms)
         entry = from_wire(entry, now_ms)
+
         if not is_newer(entry, stored):
-            if version_of(stored) == version_of(entry):
-                return None
             assert stored is not None
-            return ReplicaCode.NEWER_VERSION, stored[:HEADER_SIZE], b""
+            if version_of(stored) == version_of(entry):
+                return None  # We have stored this write before.
+            return WriteRejection(ReplicaCode.NEWER_VERSION, newer_header=stored[:HEADER_SIZE])
         if stored is None and not is_pulled and self.is_too_old(slot, entry):
-            return ReplicaCode.TOO_OLD, None, b""
+            return WriteRejection(ReplicaCode.TOO_OLD)
         if honors_promise and is_conditional(entry):
             promised = self._promised(slot, name)
             if promised > version_of(entry):
-                return ReplicaCode.REJECTED, None, promised
+                return WriteRejection(ReplicaCode.REJECTED, promised=promised)
+
+        # This may evict other values, so it comes after every other reason to reject the entry.
         has_room = self.store.make_room(slot, name, entry)
-        if not (has_room or (is_fill and self.store.has_room_to_fill(name, entry))):
-            return ReplicaCode.FULL, None, b""
+        if not has_room and is_fill:
+            has_room = self.store.has_room_to_fill(name, entry)
+        if not has_room:
+            return WriteRejection(ReplicaCode.FULL)
         self.store.apply(slot, name, entry)
         return None
 
@@ -358,23 +409,30 @@ class Replica:
     # Conditional writes.
 
     def _prepare(self, request: PaxosPrepare, now: float) -> ReplicaResponse:
-        slot, name, ballot = request.slot, request.name, request.ballot
-        code = self._code(slot, request.revision)
+        slot = request.slot
+        name = request.name
+        ballot = request.ballot
+        code = self._ring_status(slot, request.revision)
         if code:
             return self._respond(code, now)
         now_ms = int(now * 1000.0)
         entry = self.store.get(slot, name, now_ms)
-        known = self.store.gc_watermark(slot) if entry is None else version_of(entry)
-        highest = max(self._promised(slot, name), known)
+        # The ballot becomes the new entry's version, so it must also exceed the stored version or,
+        # if there is no entry, that of any tombstone that may have been purged.
+        version = self.store.gc_watermark(slot) if entry is None else version_of(entry)
+        highest = max(self._promised(slot, name), version)
         if ballot <= highest:
             return self._respond(ReplicaCode.REJECTED, now, promised=highest)
         self._promise(slot, name, ballot)
         code = ReplicaCode.OK if slot in self.synced else ReplicaCode.UNSYNCED
-        return self._respond(code, now, None if entry is None else to_wire(entry, now_ms))
+        if entry is not None:
+            entry = to_wire(entry, now_ms)
+        return self._respond(code, now, entry)
 
     def _accept(self, request: PaxosAccept, now: float) -> ReplicaResponse:
-        slot, name = request.slot, request.name
-        code = self._code(slot, request.revision)
+        slot = request.slot
+        name = request.name
+        code = self._ring_status(slot, request.revision)
         if code:
             return self._respond(code, now)
         ballot = version_of(request.entry)
@@ -382,12 +440,14 @@ class Replica:
         if promised > ballot:
             return self._respond(ReplicaCode.REJECTED, now, promised=promised)
         stored = self.store.get(slot, name, int(now * 1000.0))
+        # A promise is dropped once its entry is stored (see below), so the entry stands in for it.
         if stored is not None and is_conditional(stored) and version_of(stored) > ballot:
             return self._respond(ReplicaCode.REJECTED, now, promised=version_of(stored))
+
         rejection = self.write_entry(slot, name, request.entry, now, honors_promise=False)
-        if rejection is not None and rejection[0] == ReplicaCode.FULL:
+        if rejection is not None and rejection.code == ReplicaCode.FULL:
             return self._respond(ReplicaCode.FULL, now)
-        if rejection is not None and rejection[0] == ReplicaCode.TOO_OLD:
+        if rejection is not None and rejection.code == ReplicaCode.TOO_OLD:
             return self._respond(ReplicaCode.REJECTED, now, promised=self.store.gc_watermark(slot))
         # Accept the proposal even if a newer unconditional write is already stored. The
         # unconditional write is ordered later and simply supersedes the proposal.
@@ -399,8 +459,10 @@ class Replica:
         return self._promises.get((slot, name), self._promise_watermark)
 
     def _promise(self, slot: int, name: bytes, ballot: bytes) -> None:
-        self._promises.pop((slot, name), None)
+        self._promises.pop((slot, name), None)  # This keeps the oldest promise first.
         if len(self._promises) >= limits.KV_PROMISES_MAX:
+            # A promise must never be broken, so the evicted one now applies to all keys that have
+            # none of their own.
             oldest = next(iter(self._promises))
             self._promise_watermark = max(self._promise_watermark, self._promises.pop(oldest))
         self._promises[slot, name] = ballot
@@ -412,20 +474,27 @@ class Replica:
         different: list[int] = []
         unsynced: list[int] = []
         for slot, digest in request.digests:
-            if self._code(slot, request.revision) == ReplicaCode.OK:
-                (equal if self.store.digest(slot) == digest else different).append(slot)
-                if slot not in self.synced:
-                    unsynced.append(slot)
-        revision, stamp = self.ring.revision, self.stamps.peek(now)
+            if self._ring_status(slot, request.revision) != ReplicaCode.OK:
+                continue  # We may not agree on who owns the slot.
+            if self.store.digest(slot) == digest:
+                equal.append(slot)
+            else:
+                different.append(slot)
+            if slot not in self.synced:
+                unsynced.append(slot)
+        revision = self.ring.revision
+        stamp = self.stamps.peek(now)
         code = ReplicaCode.BEHIND if request.revision > revision else ReplicaCode.OK
         return CompareDigestsResponse(
             code, revision, stamp, tuple(equal), tuple(different), tuple(unsynced)
         )
 
     def _list(self, request: ListSlotRequest, now: float) -> ListSlotResponse:
-        slot, store = request.slot, self.store
-        code = self._code(slot, request.revision)
-        revision, stamp = self.ring.revision, self.stamps.peek(now)
+        slot = request.slot
+        store = self.store
+        code = self._ring_status(slot, request.revision)
+        revision = self.ring.revision
+        stamp = self.stamps.peek(now)
         if code:
             return ListSlotResponse(code, revision, stamp)
         if slot not in self.synced:
@@ -436,22 +505,28 @@ class Replica:
         names = store.names(slot, request.after, limits.KV_PAGE_NAMES)
         now_ms = int(now * 1000.0)
         listed = tuple((name, version_of(store.get(slot, name, now_ms))) for name in names)
-        last = len(names) < limits.KV_PAGE_NAMES
-        return ListSlotResponse(code, revision, stamp, False, listed, last, gc_watermark)
+        is_last = len(names) < limits.KV_PAGE_NAMES
+        return ListSlotResponse(
+            code, revision, stamp, names=listed, last=is_last, gc_watermark=gc_watermark
+        )
 
     def _fetch(self, request: FetchKeysRequest, now: float) -> FetchKeysResponse:
         now_ms = int(now * 1000.0)
-        found: list[tuple[bytes, bytes]] = []
+        size_max = min(request.page_bytes, limits.KV_PAGE_BYTES)
+        page: list[tuple[bytes, bytes]] = []
         size = 0
         for name in request.names:
             entry = self.store.get(request.slot, name, now_ms)
             if entry is None:
                 continue
             size += len(name) + len(entry)
-            if found and size > min(request.page_bytes, limits.KV_PAGE_BYTES):
+            # The first entry is sent however large it is, or the transfer could never get past it.
+            if page and size > size_max:
                 break
-            found.append((name, to_wire(entry, now_ms)))
-        return FetchKeysResponse(0, self.ring.revision, self.stamps.peek(now), tuple(found))
+            page.append((name, to_wire(entry, now_ms)))
+        return FetchKeysResponse(
+            ReplicaCode.OK, self.ring.revision, self.stamps.peek(now), tuple(page)
+        )
 
     def _store_tombstones(self, request: StoreTombstonesRequest, now: float) -> ReplicaResponse:
         """Store tombstones, which must be replicated to every owner before they are purged."""
@@ -460,8 +535,8 @@ class Replica:
             return self._respond(code, now)
         for name, entry in request.entries:
             rejection = self.write_entry(request.slot, name, entry, now, honors_promise=True)
-            if rejection is not None and rejection[0] != ReplicaCode.NEWER_VERSION:
-                code |= rejection[0]
+            if rejection is not None and rejection.code != ReplicaCode.NEWER_VERSION:
+                code |= rejection.code
         return self._respond(code, now)
 
     def _purge_tombstones(self, request: PurgeTombstonesRequest, now: float) -> ReplicaResponse:
@@ -473,24 +548,19 @@ class Replica:
     def check(self) -> None:
         """Assert all invariants, in O(entries) time."""
         self.store.check()
-        mine = self.ring.slots_of(self.me)
-        assert self._current_count == sum(
-            self.me in self.ring.replica_sets[slot][0] for slot in mine
-        )
+        current_slots = [
+            slot for slot in self.ring.slots_of(self.me) if self.me in self.ring.current(slot)
+        ]
+        assert self._current_count == len(current_slots)
         for slot in self.synced:
             assert self.me in self.ring.current(slot)
         for slot in self.ready:
             assert self.me in self.ring.next(slot)
         assert len(self._promises) <= limits.KV_PROMISES_MAX
-        newest = max(
-            (
-                version_of(entry)
-                for slot in self.store.slots()
-                for _, entry in self.store.entries(slot)
-            ),
-            default=NO_VERSION,
-        )
-        assert stamp_of(newest) <= self.stamps.peek(0.0), "the clock is behind a stored version"
+        clock = self.stamps.peek(0.0)
+        for slot in self.store.slots():
+            newest = max(self.store.entries_by_name(slot).values(), default=NO_VERSION)
+            assert stamp_of(newest) <= clock, "the clock is behind a stored version"
 
 
 _HANDLERS: dict[type, Callable[[Replica, Any, float], AnyRingResponse]] = {

@@ -88,7 +88,7 @@ def seed_of(bucket: str) -> int:
 
 def slot_of(seed: int, key: bytes) -> int:
     """Return the slot that a key hashes to. Takes about 0.1 µs."""
-    return xxh3(key, seed) & SLOTS - 1
+    return xxh3(key, seed) & (SLOTS - 1)
 
 
 # Slot bit sets, in which slot s is bit s % 8 of byte s // 8.
@@ -102,13 +102,18 @@ def slot_set(slots: Iterable[int]) -> bytes:
     return bits.to_bytes(SLOT_SET_BYTES, "little")
 
 
-def slots_in(found: bytes) -> Iterator[int]:
+def has_slot(bit_set: bytes, slot: int) -> bool:
+    """Return whether a bit set contains a slot."""
+    return bool(bit_set[slot // 8] & (1 << (slot % 8)))
+
+
+def slots_in(bit_set: bytes) -> Iterator[int]:
     """Yield the slots in a bit set, in ascending order."""
-    bits = int.from_bytes(found, "little")
+    bits = int.from_bytes(bit_set, "little")
     while bits:
-        low = bits & -bits
-        yield low.bit_length() - 1
-        bits ^= low
+        lowest_bit = bits & -bits
+        yield lowest_bit.bit_length() - 1
+        bits ^= lowest_bit
 
 
 # Ring snapshots.
@@ -168,6 +173,7 @@ class Ring(msgspec.Struct, frozen=True):
         """
         if not self.number:
             return SLOTS
+        # A slot that is still migrating always counts.
         lacking = {
             slot for slot, replica_sets in enumerate(self.replica_sets) if len(replica_sets) != 1
         }

@@ -116,21 +116,27 @@ class ReplicaMerge:
         """
         saved = _decode_file(name, data)
         if saved.owner not in self.ring.holdings or saved.owner in self._saved:
-            return
+            return  # The file is from another run, or is a duplicate.
         self._saved.add(saved.owner)
         self._expected.update(saved.expected)
         self.stamp = max(self.stamp, saved.stamp)
+
+        # Move the expiry times from the owner's clock to ours. Only the wall clock can tell how
+        # much time has passed in between.
         downtime = self._wall - saved.wall
-        self.has_clock_gone_back |= downtime < 0.0
-        shift_ms = int((self._now - saved.now - downtime) * 1000.0)
         if downtime < 0.0:
-            shift_ms = -EXPIRY_MAX
+            self.has_clock_gone_back = True
+            shift_ms = -EXPIRY_MAX  # This expires everything that has a TTL.
+        else:
+            shift_ms = int((self._now - saved.now - downtime) * 1000.0)
+
         for replica in saved.slots:
-            slot = replica.slot
-            if saved.owner not in self.ring.current(slot):
+            if saved.owner not in self.ring.current(replica.slot):
                 continue
-            self._digests[slot].append(replica.digest)
-            if self._digests[slot].count(replica.digest) == 1:
+            digests = self._digests[replica.slot]
+            is_duplicate = replica.digest in digests
+            digests.append(replica.digest)  # A duplicate needs no merging, but counts as a source.
+            if not is_duplicate:
                 self._merge(replica, shift_ms)
                 yield
 

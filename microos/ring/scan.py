@@ -36,15 +36,17 @@ class ScanOperation(RingOperation, eq=False):
 
     after: bytes = b""
     """The last name of the previous page."""
-    _found: dict[ReplicaOwner, ScanKeysResponse] = field(default_factory=dict)
+    _responses: dict[ReplicaOwner, ScanKeysResponse] = field(default_factory=dict)
 
     response_type = ScanKeysResponse
 
     def _begin(self, now: float) -> None:
-        self._found.clear()
+        self._responses.clear()
         self._wake_by(now + self.context.hedge_delay)
         context = self.context
-        owners = [o for o in context.ring.holdings if o != context.me and context.is_up(o)]
+        owners = [
+            owner for owner in context.ring.holdings if owner != context.me and context.is_up(owner)
+        ]
         if context.me in context.ring.holdings:
             # The local replica responds synchronously, so send the remote requests first.
             owners.append(context.me)
@@ -54,7 +56,7 @@ class ScanOperation(RingOperation, eq=False):
         return ScanKeysRequest(owner.boot, self.revision, stamp, self.name, self.after)
 
     def _on_response(self, owner: ReplicaOwner, response: ScanKeysResponse, now: float) -> None:
-        self._found[owner] = response
+        self._responses[owner] = response
         if not self._outstanding:
             self._conclude(now)
 
@@ -83,29 +85,34 @@ class ScanOperation(RingOperation, eq=False):
 
         This takes about 2 µs per slot if any owner is missing or out of sync.
         """
-        ring, found = self.context.ring, self._found
-        partial = {
-            owner: dict.fromkeys(
-                range(SLOTS) if response.code & ReplicaCode.BEHIND else slots_in(response.partial)
-            )
-            for owner, response in found.items()
-        }
-        if len(found) == len(ring.holdings) and not any(partial.values()):
+        ring = self.context.ring
+        unsynced_slots: dict[ReplicaOwner, set[int]] = {}
+        for owner, response in self._responses.items():
+            if response.code & ReplicaCode.BEHIND:
+                # An owner with an older ring can't know which of its replicas are still in sync.
+                unsynced_slots[owner] = set(range(SLOTS))
+            else:
+                unsynced_slots[owner] = set(slots_in(response.partial))
+
+        have_all_responded = len(self._responses) == len(ring.holdings)
+        if have_all_responded and not any(unsynced_slots.values()):
             return True
+
         for slot, replica_sets in enumerate(ring.replica_sets):
             votes = QuorumTracker(replica_sets)
             for owner in votes.owners:
-                if owner in found:
-                    votes.add(owner, synced=slot not in partial[owner])
+                if owner in unsynced_slots:
+                    votes.add(owner, synced=slot not in unsynced_slots[owner])
             if not votes.done:
                 self.slot = slot  # Record the slot for the error message.
                 return False
         return True
 
     def _page(self) -> ScanPage:
-        responses = self._found.values()
+        responses = self._responses.values()
         names = sorted({name for response in responses for name in response.names})
         ends = [response.names[-1] for response in responses if not response.is_last]
         if ends:
+            # Beyond the end of a truncated list, its owner may have keys that we haven't seen.
             names = [name for name in names if name <= min(ends)]
-        return ScanPage(names, not ends)
+        return ScanPage(names, is_last=not ends)

@@ -120,13 +120,18 @@ class TransferPacer:
 
     def finish(self, transfer: SlotTransfer, response: AnyRingResponse | None, now: float) -> None:
         """Free a request's share of the window. A failure also fails the waiting requests."""
-        sent_at, expected = self._sent.pop(transfer)
-        in_flight, self._in_flight = self._in_flight, self._in_flight - expected
+        sent_at, expected_size = self._sent.pop(transfer)
+        was_in_flight = self._in_flight
+        self._in_flight -= expected_size
         if response is None:
-            waiting, self._waiting = self._waiting, deque()
-            for other, _ in waiting:
-                other.handle(None, now)
+            # The waiting requests are for the same owner, and would probably fail too.
+            # Detach them first, because ending a transfer may start another one that submits here.
+            waiting = self._waiting
+            self._waiting = deque()
+            for waiting_transfer, _ in waiting:
+                waiting_transfer.handle(None, now)
             return
+
         size = 0
         if isinstance(response, FetchKeysResponse) and response.entries:
             size = sum(len(name) + len(entry) for name, entry in response.entries)
@@ -135,17 +140,23 @@ class TransferPacer:
             size = sum(len(name) + len(version) for name, version in response.names)
             self._listing_size = max(size, DECAY * self._listing_size)
         self._window.measure(sent_at, now)
-        self._window.acknowledge(size, in_flight)
+        self._window.acknowledge(size, was_in_flight)
         self._send_next()
 
     def _send_next(self) -> None:
         while self._waiting and self._in_flight < self._window.size:
             transfer, entries = self._waiting.popleft()
-            page = max(self._entry_size, min(self.page_bytes, entries * self._entry_size))
-            expected = int(page if entries else self._listing_size)
-            self._in_flight += expected
-            self._sent[transfer] = transfer.anti_entropy.context.now, expected
+            expected_size = self._expected_size(entries)
+            self._in_flight += expected_size
+            self._sent[transfer] = transfer.anti_entropy.context.now, expected_size
             transfer.send()
+
+    def _expected_size(self, entries: int) -> int:
+        if not entries:
+            return int(self._listing_size)
+        # A response holds at most a page, but at least one entry.
+        size = min(self.page_bytes, entries * self._entry_size)
+        return int(max(self._entry_size, size))
 
 
 class SlotTransfer:
@@ -166,13 +177,20 @@ class SlotTransfer:
         Return False if the last page didn't advance the cursor, because the next request would
         return the same page.
         """
-        return not listing.last and bool(listing.names) and listing.names[-1][0] > self._after
+        if listing.last or not listing.names:
+            return False
+        last_name, _ = listing.names[-1]
+        return last_name > self._after
 
     def list_names(self) -> None:
         """Request the next page of names."""
         replica = self.anti_entropy.replica
         digest = replica.store.digest(self.slot)
         self._send_to(ListSlotRequest, self.slot, digest, self._after)
+
+    def _list_names_after(self, listing: ListSlotResponse) -> None:
+        self._after, _ = listing.names[-1]
+        self.list_names()
 
     def _send_to(
         self, kind: type[ListSlotRequest | FetchKeysRequest], *fields: object, entries: int = 0
@@ -182,7 +200,8 @@ class SlotTransfer:
 
     def send(self) -> None:
         """Send the request that was waiting for the pacer."""
-        context, ring = self.anti_entropy.context, self.anti_entropy.replica.ring
+        context = self.anti_entropy.context
+        ring = self.anti_entropy.replica.ring
         kind, fields = self._request
         request = kind(self.owner.boot, ring.revision, context.stamp(), *fields)  # type: ignore[arg-type]
         context.send_background_request(self, self.owner, request)
@@ -221,32 +240,42 @@ class SlotPull(SlotTransfer):
     def handle(self, response: AnyRingResponse | None, now: float) -> None:
         if self._is_fetching:
             self._is_fetching = False
-            entries = response.entries if isinstance(response, FetchKeysResponse) else ()
-            size = sum(len(name) + len(entry) for name, entry in entries)
-            self.anti_entropy.fetched(len(entries), size)
             if not isinstance(response, FetchKeysResponse):
                 response = None
+            self._report_fetch(response)
         match response:
-            case ListSlotResponse(code=0 | ReplicaCode.UNSYNCED, equal=True):
-                self._set_first(response)
-                if response.code == ReplicaCode.OK:
-                    self.anti_entropy.confirm(self.slot, None)
-                self._end(response, now)
-            case ListSlotResponse(code=0 | ReplicaCode.UNSYNCED):
-                self._set_first(response)
-                self._listing = response
-                if response.code == ReplicaCode.OK:
-                    self.anti_entropy.confirm(self.slot, (name for name, _ in response.names))
-                self._to_fetch = self._newer(response, now)
-                self._continue(now)
+            case ListSlotResponse(code=ReplicaCode.OK | ReplicaCode.UNSYNCED):
+                self._on_listing(response, now)
             case FetchKeysResponse() if self._listing is not None:
                 self._store_entries(response, self._listing, now)
                 if self._is_out_of_memory and self.anti_entropy.is_filling(self.slot):
-                    self.anti_entropy.transfer_ended(self, now)
+                    self.anti_entropy.transfer_ended(self, now)  # The fill backs off and retries.
                 else:
                     self._continue(now)
             case _:
+                # The request has failed, or the rings differ. A later comparison will try again.
                 self.anti_entropy.transfer_ended(self, now)
+
+    def _report_fetch(self, response: FetchKeysResponse | None) -> None:
+        """Tell the rate limit, which has charged us for a full page, what really arrived."""
+        entries = () if response is None else response.entries
+        size = sum(len(name) + len(entry) for name, entry in entries)
+        self.anti_entropy.fetched(len(entries), size)
+
+    def _on_listing(self, listing: ListSlotResponse, now: float) -> None:
+        # This comes first, because adopting the source's GC watermark may reset the confirmations.
+        self._set_first(listing)
+        is_source_in_sync = listing.code == ReplicaCode.OK
+        if listing.equal:
+            if is_source_in_sync:
+                self.anti_entropy.confirm(self.slot, names=None)
+            self._end(listing, now)
+            return
+        self._listing = listing
+        if is_source_in_sync:
+            self.anti_entropy.confirm(self.slot, (name for name, _ in listing.names))
+        self._to_fetch = self._newer(listing, now)
+        self._continue(now)
 
     def _set_first(self, listing: ListSlotResponse) -> None:
         if self._first is None:
@@ -255,7 +284,8 @@ class SlotPull(SlotTransfer):
             self._gc_watermark = self.anti_entropy.replica.store.gc_watermark(self.slot)
 
     def _newer(self, listing: ListSlotResponse, now: float) -> list[bytes]:
-        store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
+        store = self.anti_entropy.replica.store
+        now_ms = int(now * 1000.0)
         return [
             name
             for name, version in listing.names
@@ -265,17 +295,21 @@ class SlotPull(SlotTransfer):
     def _store_entries(
         self, response: FetchKeysResponse, listing: ListSlotResponse, now: float
     ) -> None:
+        """Store a page of fetched entries, and cross their names off the list to fetch."""
         replica = self.anti_entropy.replica
         # Unless the slot is migrating, honor Paxos promises so that anti-entropy can't replicate an
         # uncommitted entry to a quorum. During a migration, the current replica set determines
         # whether the entry is committed.
-        honors_promise = (
-            len(replica.ring.replica_sets[self.slot]) == 1 and self.slot in replica.synced
-        )
-        is_in_sync = listing.code == ReplicaCode.OK and self._is_watermark_unchanged()
-        is_fill, stored = self.anti_entropy.is_filling(self.slot), 0
+        is_settled = len(replica.ring.replica_sets[self.slot]) == 1
+        honors_promise = is_settled and self.slot in replica.synced
+        # An in-sync source has seen every delete whose tombstone was purged before this transfer
+        # began, so its entries can't resurrect a value, however old they are.
+        is_trusted = listing.code == ReplicaCode.OK and self._is_watermark_unchanged()
+        is_fill = self.anti_entropy.is_filling(self.slot)
+
+        stored = 0
         for name, entry in response.entries:
-            if not is_in_sync and self._may_be_deleted(name, entry, now):
+            if not is_trusted and self._may_be_deleted(name, entry, now):
                 continue
             rejection = replica.write_entry(
                 self.slot,
@@ -288,26 +322,36 @@ class SlotPull(SlotTransfer):
             )
             if rejection is None:
                 stored += 1
-            elif rejection[0] == ReplicaCode.REJECTED:
+            elif rejection.code == ReplicaCode.REJECTED:
+                # A promise is in the way, and only a newer ballot can decide about the entry.
                 self.anti_entropy.context.resolve(self.slot, name)
-            elif rejection[0] == ReplicaCode.FULL and not is_evictable(entry):
+            elif rejection.code == ReplicaCode.FULL and not is_evictable(entry):
                 self._is_out_of_memory = True
         if is_fill:
             self.anti_entropy.filled(self.slot, stored, self._is_out_of_memory, now)
-        last = response.entries[-1][0] if response.entries else None
-        if last in self._to_fetch:
-            del self._to_fetch[: self._to_fetch.index(last) + 1]
-        else:
-            self._to_fetch.clear()  # The source no longer stores the remaining keys.
+        self._cross_off(response)
+
+    def _cross_off(self, response: FetchKeysResponse) -> None:
+        # The source responds in order and skips the keys that it no longer stores, so it has dealt
+        # with every name up to the last one that it sent.
+        if response.entries:
+            last_name, _ = response.entries[-1]
+            if last_name in self._to_fetch:
+                del self._to_fetch[: self._to_fetch.index(last_name) + 1]
+                return
+        self._to_fetch.clear()  # The source no longer stores the remaining keys.
 
     def _may_be_deleted(self, name: bytes, entry: bytes, now: float) -> bool:
         """Return whether to skip an entry because it could resurrect a deleted value."""
-        replica, slot = self.anti_entropy.replica, self.slot
-        return (
-            replica.is_too_old(slot, entry)
-            and replica.store.get(slot, name, int(now * 1000.0)) is None
-            and not self.anti_entropy.require_confirmation(slot, name)
-        )
+        replica = self.anti_entropy.replica
+        if not replica.is_too_old(self.slot, entry):
+            return False
+        if replica.store.get(self.slot, name, int(now * 1000.0)) is not None:
+            return False
+        # A replica that doesn't vote yet can store the entry on condition that an in-sync source
+        # confirms it before the fill ends.
+        is_provisional = self.anti_entropy.require_confirmation(self.slot, name)
+        return not is_provisional
 
     def _is_watermark_unchanged(self) -> bool:
         return self.anti_entropy.replica.store.gc_watermark(self.slot) == self._gc_watermark
@@ -319,8 +363,7 @@ class SlotPull(SlotTransfer):
         if self._to_fetch:
             self.fetch(now)
         elif self._may_continue(listing):
-            self._after = listing.names[-1][0]
-            self.list_names()
+            self._list_names_after(listing)
         else:
             self._end(listing, now)
 
@@ -334,6 +377,8 @@ class SlotPull(SlotTransfer):
             )
 
     def _end(self, listing: ListSlotResponse, now: float) -> None:
+        # Writes may have landed behind the cursor since the first page, so the source only counts
+        # with the revision and the state that it had then.
         first = self._first or listing
         if self._is_watermark_unchanged() and not self._is_out_of_memory:
             synced = first.code == ReplicaCode.OK
@@ -361,39 +406,41 @@ class SlotHandover(SlotTransfer):
         self._failed = False
 
     def handle(self, response: AnyRingResponse | None, now: float) -> None:
-        match response:
-            case ListSlotResponse(code=0, equal=True):
-                self.anti_entropy.drop_slot(self.slot)
-                self.anti_entropy.transfer_ended(self, now)
-            case ListSlotResponse(code=0):
-                store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
-                for name, version in response.names:
-                    # Only track keys that exist locally, so that a faulty replica can't exhaust our
-                    # memory.
-                    if store.get(self.slot, name, now_ms) is not None:
-                        self._owner_versions[name] = version
-                self._gc_watermark = response.gc_watermark
-                if self._may_continue(response):
-                    self._after = response.names[-1][0]
-                    self.list_names()
-                else:
-                    self._write_missing(now)
-            case _:
-                self.anti_entropy.transfer_ended(self, now)
+        # Only an owner that is in sync and agrees about the ring can tell us what is safe to drop.
+        if not isinstance(response, ListSlotResponse) or response.code != ReplicaCode.OK:
+            self.anti_entropy.transfer_ended(self, now)
+            return
+        if response.equal:
+            self.anti_entropy.drop_slot(self.slot)
+            self.anti_entropy.transfer_ended(self, now)
+            return
+
+        store = self.anti_entropy.replica.store
+        now_ms = int(now * 1000.0)
+        for name, version in response.names:
+            # Only track keys that exist locally, so that a faulty replica can't exhaust our memory.
+            if store.get(self.slot, name, now_ms) is not None:
+                self._owner_versions[name] = version
+        self._gc_watermark = response.gc_watermark
+        if self._may_continue(response):
+            self._list_names_after(response)
+        else:
+            self._write_missing(now)
 
     def _write_missing(self, now: float) -> None:
-        replica, now_ms = self.anti_entropy.replica, int(now * 1000.0)
-        missing = [
-            (name, to_wire(entry, now_ms))
-            for name, entry in replica.store.entries(self.slot)
-            if version_of(entry) > self._owner_versions.get(name, self._gc_watermark)
-            and not is_conditional(entry)
-        ]
+        now_ms = int(now * 1000.0)
+        missing = []
+        for name, entry in self.anti_entropy.replica.store.entries(self.slot):
+            # A key that the owner doesn't store may have been deleted at up to its GC watermark.
+            owner_version = self._owner_versions.get(name, self._gc_watermark)
+            if version_of(entry) > owner_version and not is_conditional(entry):
+                missing.append((name, to_wire(entry, now_ms)))
         self._owner_versions.clear()
+        # Counting this method as one more write ends the handover even if nothing is missing.
         self._pending = len(missing) + 1
         for name, entry in missing:
             self.anti_entropy.context.hand_over(self.slot, name, entry, self)
-        self.entry_written(True, now)
+        self.entry_written(succeeded=True, now=now)
 
     def entry_written(self, succeeded: bool, now: float) -> None:
         """Record the outcome of writing one entry to the owners."""
@@ -409,7 +456,7 @@ class TombstonePurge:
     """Replicates tombstones to all owners of a settled slot, and then purges them everywhere.
 
     Args:
-        old: The name and version of each tombstone.
+        tombstones: The name and version of each tombstone.
     """
 
     def __init__(
@@ -417,12 +464,12 @@ class TombstonePurge:
         anti_entropy: SlotTransferContext,
         slot: int,
         owners: tuple[ReplicaOwner, ...],
-        old: Sequence[tuple[bytes, bytes]],
+        tombstones: Sequence[tuple[bytes, bytes]],
     ) -> None:
         self._anti_entropy = anti_entropy
         self._slot = slot
         self._others = [owner for owner in owners if owner != anti_entropy.replica.me]
-        self._old = tuple(old)
+        self._tombstones = tuple(tombstones)
         self._revision = anti_entropy.replica.ring.revision
         self._pending = len(self._others)
         self._failed = False
@@ -433,22 +480,23 @@ class TombstonePurge:
         if not self._others:
             self._purge()
             return
-        entries = tuple((name, entry) for name, _ in self._old if (entry := self._entry(name)))
+        store = self._anti_entropy.replica.store
+        entries = []
+        for name, _ in self._tombstones:
+            entry = store.get(self._slot, name, now=0)
+            if entry is not None and is_tombstone(entry):
+                entries.append((name, entry))
         for owner in self._others:
-            self._send_to(StoreTombstonesRequest, owner, entries)
-
-    def _entry(self, name: bytes) -> bytes | None:
-        entry = self._anti_entropy.replica.store.get(self._slot, name, 0)
-        return entry if entry is not None and is_tombstone(entry) else None
+            self._send_to(StoreTombstonesRequest, owner, tuple(entries))
 
     def _send_to(
         self,
         kind: type[StoreTombstonesRequest | PurgeTombstonesRequest],
         owner: ReplicaOwner,
-        what: tuple[Any, ...],
+        items: tuple[Any, ...],
     ) -> None:
         context = self._anti_entropy.context
-        request = kind(owner.boot, self._revision, context.stamp(), self._slot, what)
+        request = kind(owner.boot, self._revision, context.stamp(), self._slot, items)
         context.send_background_request(self, owner, request)
 
     def on_response(
@@ -456,7 +504,8 @@ class TombstonePurge:
     ) -> None:
         """Count one owner's acknowledgment of the tombstones."""
         if self._is_purging:
-            return
+            return  # Nothing depends on the responses to the purge itself.
+        # An owner without the tombstone may still have the value, and would spread it again.
         self._failed |= not isinstance(response, ReplicaResponse) or response.code != 0
         self._pending -= 1
         if self._pending == 0:
@@ -468,8 +517,9 @@ class TombstonePurge:
     def _purge(self) -> None:
         replica = self._anti_entropy.replica
         self._is_purging = True
+        # The slot may have started to migrate while we were waiting for the owners.
         if replica.purge_status(self._slot, self._revision) == ReplicaCode.OK:
             for owner in self._others:
-                self._send_to(PurgeTombstonesRequest, owner, self._old)
-            replica.store.purge(self._slot, self._old)
+                self._send_to(PurgeTombstonesRequest, owner, self._tombstones)
+            replica.store.purge(self._slot, self._tombstones)
         self._anti_entropy.purge_ended(self._slot)

@@ -82,7 +82,7 @@ class EntryStore:
         self._gc_watermarks: dict[int, bytes] = {}
         self._slots: dict[int, dict[bytes, bytes]] = {}
         self._digests: dict[int, int] = {}
-        self._ends: DeadlineQueue[tuple[int, bytes]] = DeadlineQueue()
+        self._expiries: DeadlineQueue[tuple[int, bytes]] = DeadlineQueue()
         self._names: Any = SortedList()
         """The names of all live values, excluding tombstones."""
         self._evictable: OrderedDict[bytes, int] = OrderedDict()
@@ -98,7 +98,7 @@ class EntryStore:
     @property
     def deadline(self) -> float:
         """When the next entry expires, in seconds on the core's clock."""
-        return self._ends.deadline
+        return self._expiries.deadline
 
     def __len__(self) -> int:
         return sum(len(slot) for slot in self._slots.values())
@@ -106,8 +106,9 @@ class EntryStore:
     @property
     def has_application_data(self) -> bool:
         """Whether the store holds any non-evictable value outside microos's internal buckets."""
-        own = self._names.bisect_left(b"microos/") - self._names.bisect_left(b"microos.")
-        return bool(len(self._names) > len(self._evictable) + own)
+        # Internal names start with "microos.", and "/" is the character that follows ".".
+        internal = self._names.bisect_left(b"microos/") - self._names.bisect_left(b"microos.")
+        return bool(len(self._names) > len(self._evictable) + internal)
 
     # Reading.
 
@@ -146,7 +147,9 @@ class EntryStore:
 
         The result is sorted and covers all slots. This takes O(log n + count) time.
         """
-        names = self._names.irange(max(prefix, after), inclusive=(after < prefix, True))
+        # The prefix itself may be a name, whereas `after` has already been listed.
+        starts_at_prefix = after < prefix
+        names = self._names.irange(max(prefix, after), inclusive=(starts_at_prefix, True))
         return list(islice(takewhile(lambda name: name.startswith(prefix), names), count))
 
     def count_values(self, prefix: bytes = b"") -> int:
@@ -186,13 +189,15 @@ class EntryStore:
     def has_room(self, slot: int, name: bytes, entry: bytes) -> bool:
         """Return whether there is memory for an entry. Writes that free memory always fit."""
         if self.size + len(name) + len(entry) + OVERHEAD_MAX <= self.size_max:
-            return True
+            return True  # Far from the limit, the exact cost doesn't matter.
+        growth = cost_of(name, entry)
         stored = self._slots.get(slot, {}).get(name)
-        more = cost_of(name, entry) - (0 if stored is None else cost_of(name, stored))
+        if stored is not None:
+            growth -= cost_of(name, stored)
         limit = self.size_max
         if is_tombstone(entry):
             limit += limit // TOMBSTONE_SHARE
-        return more <= 0 or self.size + more <= limit
+        return growth <= 0 or self.size + growth <= limit
 
     def has_room_to_fill(self, name: bytes, entry: bytes) -> bool:
         """Return whether an entry fits within the raised memory limit for filling replicas."""
@@ -227,12 +232,18 @@ class EntryStore:
             if len(entry) != len(stored):
                 self.size += cost_of(name, entry) - cost_of(name, stored)
             return True
+
+        # Take the old entry out of the accounts, and put the new one in. The dictionary item is
+        # replaced in one step, so that `peek` in another thread never finds the key missing.
         if stored is not None:
             self._uncharge(slot, name, stored)
         entries[name] = entry
         self._digests[slot] = self._digests.get(slot, 0) ^ _entry_hash(name, entry)
         cost = cost_of(name, entry)
         self.size += cost
+
+        # `_uncharge` has left the name index alone, since it only changes if the key appears or
+        # disappears.
         had_value = stored is not None and not is_tombstone(stored)
         if is_tombstone(entry):
             self.tombstone_size += cost
@@ -243,9 +254,9 @@ class EntryStore:
             self._names.add(name)
         if is_evictable(entry):
             self._evictable[name] = slot
-        end = expiry_of(entry)
-        if end:
-            self._ends.add((slot, name), end / 1000.0)
+        expiry_ms = expiry_of(entry)
+        if expiry_ms:
+            self._expiries.add((slot, name), expiry_ms / 1000.0)
         return True
 
     def load(self, slots: Mapping[int, dict[bytes, bytes]]) -> Iterator[None]:
@@ -256,7 +267,7 @@ class EntryStore:
         assert not self._slots
         names: list[bytes] = []
         for slot, entries in slots.items():
-            digest = self.digest(slot)
+            digest = self.digest(slot)  # It may already include a GC watermark.
             for name, entry in entries.items():
                 digest ^= _entry_hash(name, entry)
                 cost = cost_of(name, entry)
@@ -269,8 +280,8 @@ class EntryStore:
                 names.append(name)
                 if flags & EVICTABLE:
                     self._evictable[name] = slot
-                if end := expiry_of(entry):
-                    self._ends.add((slot, name), end / 1000.0)
+                if expiry_ms := expiry_of(entry):
+                    self._expiries.add((slot, name), expiry_ms / 1000.0)
             self._digests[slot] = digest
             if entries:
                 self._slots[slot] = entries
@@ -280,10 +291,11 @@ class EntryStore:
     def expire(self, now: float) -> int:
         """Replace the entries that have expired by `now` with tombstones, and return the count."""
         count = 0
-        for slot, name in self._ends.due(now):
+        for slot, name in self._expiries.due(now):
             # The timer has fired, so the entry has expired even if `now` rounds down.
             entry = self._slots[slot][name]
-            count += self.apply(slot, name, expire_if_due(entry, expiry_of(entry)))
+            if self.apply(slot, name, expire_if_due(entry, now=expiry_of(entry))):
+                count += 1
         return count
 
     def raise_gc_watermark(self, slot: int, version: bytes) -> bool:
@@ -292,8 +304,10 @@ class EntryStore:
         if version <= (before or NO_VERSION):
             return False
         self._gc_watermarks[slot] = version
-        replaced = 0 if before is None else xxh3(before)
-        self._digests[slot] = self._digests.get(slot, 0) ^ xxh3(version) ^ replaced
+        digest = self._digests.get(slot, 0) ^ xxh3(version)
+        if before is not None:
+            digest ^= xxh3(before)  # XORing a hash for the second time removes it.
+        self._digests[slot] = digest
         return True
 
     def purge(self, slot: int, tombstones: Iterable[tuple[bytes, bytes]]) -> None:
@@ -356,13 +370,15 @@ class EntryStore:
                 del self.tombstones[slot]
         if is_evictable(entry):
             self._evictable.pop(name, None)
-        end = expiry_of(entry)
-        if end:
-            self._ends.remove((slot, name), end / 1000.0)
+        expiry_ms = expiry_of(entry)
+        if expiry_ms:
+            self._expiries.remove((slot, name), expiry_ms / 1000.0)
 
     def check(self) -> None:
         """Recompute the sizes, digests, names and timers, and assert that they match."""
-        size = ends = tombstone_size = 0
+        size = 0
+        tombstone_size = 0
+        expiring = 0
         names: list[bytes] = []
         evictable: dict[bytes, int] = {}
         tombstones: dict[int, int] = {}
@@ -377,16 +393,17 @@ class EntryStore:
                     names.append(name)
                 if is_evictable(entry):
                     evictable[name] = slot
-                ends += bool(expiry_of(entry))
+                if expiry_of(entry):
+                    expiring += 1
                 digests[slot] = digests.get(slot, 0) ^ _entry_hash(name, entry)
         assert size == self.size
         assert tombstone_size == self.tombstone_size
         assert tombstones == self.tombstones
         assert sorted(names) == list(self._names)
         assert evictable == dict(self._evictable)
-        assert all(digests.get(slot, 0) == found for slot, found in self._digests.items())
+        assert all(digests.get(slot, 0) == digest for slot, digest in self._digests.items())
         assert digests.keys() <= self._digests.keys()
-        assert ends == len(self._ends)
+        assert expiring == len(self._expiries)
 
 
 def _is_plain(entry: bytes) -> bool:

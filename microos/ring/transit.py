@@ -98,35 +98,58 @@ class TransitClock:
         """
         if not message.sent:
             return message
-        clock = self._stamps.peek(now) >> COUNTER_BITS
-        stamp = message.stamp >> COUNTER_BITS
-        lag = clock - stamp
+
+        # The first estimate compares the version clocks. All times are in milliseconds.
+        our_clock = self._stamps.peek(now) >> COUNTER_BITS
+        sender_clock = message.stamp >> COUNTER_BITS
+        clock_lag = our_clock - sender_clock
+        # The second one compares the two uptimes with their offset for an undelayed message.
         offset = self._uptime_ms(now) - message.sent
-        baseline, first_contact = self._peers.pop(sender, (offset, clock))
-        # This runs for every message, and most aren't delayed, so avoid the calls if possible.
-        delay = min(lag, offset - baseline) if lag > 0 and offset > baseline else 0
+        baseline, first_contact = self._peers.pop(sender, (offset, our_clock))
+        delay = 0
+        if clock_lag > 0 and offset > baseline:
+            delay = min(clock_lag, offset - baseline)
+        # Whatever we don't attribute to the delay becomes the new baseline. Inserting the sender
+        # again also marks it as recently used.
         self._peers[sender] = offset - delay, first_contact
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)
 
-        is_unknown = lag - delay > LATE_MS or stamp < first_contact - FIRST_CONTACT_MS
-        if is_unknown and (lag > timeout_ms or _ttls(message)):
+        # If the estimates disagree, the message may be as old as `clock_lag` says. That only
+        # matters if it would then have timed out, or if it carries TTLs.
+        predates_contact = sender_clock < first_contact - FIRST_CONTACT_MS
+        is_delay_unknown = clock_lag - delay > LATE_MS or predates_contact
+        if is_delay_unknown and (clock_lag > timeout_ms or _ttls(message)):
             return None
         if delay < 2:  # A 1 ms delay may just be a rounding error.
             return message
         if delay > timeout_ms:
             return None
-        is_late_request = delay > LATE_MS and isinstance(message, RingRequest)
-        if is_late_request and min(_ttls(message), default=inf) <= delay:
+        if _is_write_that_expired(message, delay):
             return None
         return _deduct(message, delay)
 
     def _uptime_ms(self, now: float) -> int:
-        return 1 + int((now - self._start) * 1000.0) if now > self._start else 1
+        """Return the uptime, counting from 1 because a `sent` of 0 means that it is unknown."""
+        if now <= self._start:
+            return 1
+        return 1 + int((now - self._start) * 1000.0)
+
+
+def _is_write_that_expired(message: RingRequest | RingResponse, delay: int) -> bool:
+    """Return whether a very late request has an entry whose TTL would have run out in transit.
+
+    The delay may really be a suspension of the sender, and storing the entry as a tombstone would
+    then delete the value on every replica.
+    """
+    if delay <= LATE_MS or not isinstance(message, RingRequest):
+        return False
+    return any(ttl <= delay for ttl in _ttls(message))
 
 
 def _deduct(message: M, delay: int) -> M:
     """Deduct `delay` milliseconds from a message's TTLs."""
+    # In wire format, a TTL is an expiry on a clock that started at 0 when the message was sent.
     aged: M = _map_entries(message, lambda entry: to_wire(entry, delay))
     return aged
 
@@ -139,13 +162,13 @@ def _ttls(message: RingRequest | RingResponse) -> list[int]:
 
 
 def _map_entries(message: Any, change: Callable[[bytes], bytes | None]) -> Any:
+    """Return the message with `change` applied to each entry whose TTL is already running."""
     # `CoordinateRequest` is skipped, because the TTL only starts when the coordinator writes the
     # value.
     match message:
-        case KeyWriteRequest() | PaxosAccept() | ReplicaResponse() | CoordinateResponse() if (
-            message.entry is not None
-        ):
-            return replace(message, entry=change(message.entry))
+        case KeyWriteRequest() | PaxosAccept() | ReplicaResponse() | CoordinateResponse():
+            if message.entry is not None:
+                return replace(message, entry=change(message.entry))
         case MultiWriteRequest():
             written = [(slot, name, change(entry)) for slot, name, entry in message.entries]
             return replace(message, entries=tuple(written))
@@ -153,6 +176,6 @@ def _map_entries(message: Any, change: Callable[[bytes], bytes | None]) -> Any:
             pulled = [(name, change(entry)) for name, entry in message.entries]
             return replace(message, entries=tuple(pulled))
         case MultiReadResponse():
-            found = [entry and change(entry) for entry in message.entries]
-            return replace(message, entries=tuple(found))
+            read = [None if entry is None else change(entry) for entry in message.entries]
+            return replace(message, entries=tuple(read))
     return message

@@ -47,7 +47,9 @@ class VersionClock:
     """
 
     def __init__(self, wall: float, now: float) -> None:
-        self._offset = self._wall = wall - now
+        self._offset = wall - now
+        self._wall_offset = wall - now
+        """The initial offset, which other nodes' timestamps don't affect."""
         self._last = 0
         self._limit = STAMP_MAX
         self._next_step = now
@@ -61,7 +63,7 @@ class VersionClock:
     def peek(self, now: float) -> int:
         """Return the timestamp for outgoing messages, which is at least the last one generated."""
         physical = int((now + self._offset) * 1000.0) << COUNTER_BITS
-        return max(self._last, physical)  # Faster than `max`.
+        return max(self._last, physical)
 
     def observe(self, stamp: int, now: float) -> None:
         """Advance the clock to a timestamp received from another node.
@@ -70,25 +72,27 @@ class VersionClock:
             RemoteProtocolError: If the timestamp exceeds the limit. The clock still advances to the
                 limit.
         """
-        if self._last < stamp:
+        if stamp <= self._last:
+            return
+        if stamp > self._limit:
+            self._raise_limit(stamp, now)
             if stamp > self._limit:
-                self._raise_limit(stamp, now)
-                if stamp > self._limit:
-                    self._last = self._limit
-                    raise RemoteProtocolError(
-                        f"expected a timestamp of at most {self._limit}, got {stamp}",
-                        reason="clock",
-                    )
-            self._last = stamp
-            ahead = (stamp >> COUNTER_BITS) / 1000.0 - now
-            if ahead > self._offset:
-                self._offset = ahead
+                self._last = self._limit
+                raise RemoteProtocolError(
+                    f"expected a timestamp of at most {self._limit}, got {stamp}", reason="clock"
+                )
+        self._last = stamp
+        # If the sender's physical time is ahead of ours, keep ticking from there.
+        sender_offset = (stamp >> COUNTER_BITS) / 1000.0 - now
+        if sender_offset > self._offset:
+            self._offset = sender_offset
 
     def _raise_limit(self, stamp: int, now: float) -> None:
-        wall_ms = min(max(0, int((now + self._wall) * 1000.0)), (1 << 42) - 1)
-        self._limit = max(
-            self._limit, self._last, STAMP_MAX + (wall_ms << COUNTER_BITS + LIMIT_FACTOR_BITS)
-        )
+        """Bring the limit up to date with the wall clock, and add a step if `stamp` exceeds it."""
+        wall_ms = int((now + self._wall_offset) * 1000.0)
+        wall_ms = min(max(0, wall_ms), (1 << 42) - 1)  # Between the years 1970 and 2109.
+        wall_limit = STAMP_MAX + (wall_ms << (COUNTER_BITS + LIMIT_FACTOR_BITS))
+        self._limit = max(self._limit, self._last, wall_limit)
         if stamp > self._limit and now >= self._next_step:
             self._next_step = now + STEP_INTERVAL
             self._limit += LIMIT_STEP

@@ -66,6 +66,7 @@ class ChangeStreamTable:
         self._streams: dict[NodeId, KeyChangeStream] = {}
         self._by_name: dict[bytes, dict[KeyChangeStream, None]] = {}
         self._count = 0
+        """The number of watched keys, summed over all streams."""
         self._timers: DeadlineQueue[KeyChangeStream] = DeadlineQueue()
         self._deferred: dict[bytes, None] = {}
         self._deferred_until = inf
@@ -83,26 +84,34 @@ class ChangeStreamTable:
     def update(self, node_id: NodeId, request: WatchKeysRequest, now: float) -> int:
         """Add and remove watched keys, returning OK, FULL, or REJECTED for an unknown stream."""
         if request.is_new:
-            if node_id in self._streams:
-                self._close(self._streams[node_id])
-            self._streams[node_id] = created = KeyChangeStream(node_id, request.stream)
-            self._set_timer(created, now + EXPIRY_SECONDS)
+            self._open(node_id, request.stream, now)
         stream = self._streams.get(node_id)
         if stream is None or stream.number != request.stream:
             return ReplicaCode.REJECTED
+        # Removals come first, because they may make room for the additions.
         self._remove(stream, request.remove)
         stream.updates += 1
-        limit = (
-            limits.KV_NEAR_CACHE_WATCHERS_MAX if request.has_near_cache else limits.KV_WATCHERS_MAX
-        )
+
+        limit = limits.KV_WATCHERS_MAX
+        if request.has_near_cache:
+            limit = limits.KV_NEAR_CACHE_WATCHERS_MAX
         if request.add and self._count + len(request.add) > limit:
             return ReplicaCode.FULL
         for slot, name in request.add:
-            self._count += name not in stream.slots
+            if name not in stream.slots:
+                self._count += 1
             stream.slots[name] = slot
             self._by_name.setdefault(name, {})[stream] = None
-            self._mark_changed(stream, name)
+            self._mark_changed(stream, name)  # The next poll reports the key's current state.
         return ReplicaCode.OK
+
+    def _open(self, node_id: NodeId, number: int, now: float) -> None:
+        """Open a stream for a node, replacing its previous one."""
+        if node_id in self._streams:
+            self._close(self._streams[node_id])
+        stream = KeyChangeStream(node_id, number)
+        self._streams[node_id] = stream
+        self._set_timer(stream, now + EXPIRY_SECONDS)
 
     def poll(self, node_id: NodeId, request: PollKeysRequest, handle: int, now: float) -> bool:
         """Register a long poll. Return False if the stream is unknown or already being polled."""
@@ -128,23 +137,28 @@ class ChangeStreamTable:
 
     def take(self, now: float) -> Iterator[CompletedPoll]:
         """Complete the polls that are ready."""
-        ready, self.ready = self.ready, {}
+        ready = self.ready
+        self.ready = {}
         for stream in ready:
-            handle, stream.poll = stream.poll, None
+            handle = stream.poll
+            stream.poll = None
             assert handle is not None
             count = min(len(stream.changed), limits.KV_WATCH_BATCH)
             names = [stream.changed.popitem(last=False)[0] for _ in range(count)]
+            # A stream that was closed during a poll still owes that poll a response.
             is_open = self._streams.get(stream.node_id) is stream
             if is_open:
                 self._set_timer(stream, now + EXPIRY_SECONDS)
             keys = [(stream.slots[name], name) for name in names]
-            yield CompletedPoll(handle, keys, stream.updates, is_open and not stream.changed)
+            is_complete = is_open and not stream.changed
+            yield CompletedPoll(handle, keys, stream.updates, is_complete)
 
     def wake(self, now: float) -> None:
         """Complete the polls that have timed out, and close the streams that have expired."""
         if now >= self._deferred_until:
             self.notify(self._deferred)
-            self._deferred, self._deferred_until = {}, inf
+            self._deferred = {}
+            self._deferred_until = inf
         for stream in self._timers.due(now):
             if stream.poll is None:
                 self._close(stream)

@@ -883,7 +883,7 @@ def test_finished_and_cancelled_operations_leave_no_state(
     core = harness.core
     assert core.in_flight == 0
     assert not any(isinstance(target, RingOperation) for target, _, _ in core._outstanding.values())
-    for left in (core._queues, core._queued, core._handles, core._armed):
+    for left in (core._queues.numbers, core._handles, core._armed):
         assert not left
 
 

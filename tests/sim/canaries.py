@@ -386,8 +386,8 @@ CANARIES = (
         name="settles-before-replicas-are-in-sync",
         breaks="A slot settles before its new owners are in sync.",
         module="microos.ring.planner",
-        text="if is_awaited or have < quorum_size(len(replica_set)):",
-        replacement="if False:",
+        text="return not is_awaited and in_sync >= quorum_size(len(replica_set))",
+        replacement="return True",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
         seeds=first(0, 10),
@@ -436,8 +436,9 @@ CANARIES = (
         name="writes-again-above-a-newer-version",
         breaks="A write that encounters a newer version is retried with a higher one.",
         module="microos.ring.fast_path",
-        text="                write.needed -= 1\n",
+        text="continue\n                write.needed -= 1\n",
         replacement=(
+            "continue\n"
             "                write.needed -= 1\n"
             "                if codes[index] & ReplicaCode.NEWER_VERSION:\n"
             "                    write.entry = bytes(VERSION_SIZE) + write.entry[VERSION_SIZE:]\n"
@@ -486,8 +487,8 @@ CANARIES = (
         name="renews-a-value-under-another-version",
         breaks="A value that is written again under a new ballot also gets a new version.",
         module="microos.ring.entry",
-        text="else entry[:VERSION_SIZE] + entry[HEADER_SIZE:]",
-        replacement="else ballot + entry[HEADER_SIZE:]",
+        text="value = entry[:VERSION_SIZE] + value",
+        replacement="value = ballot + value",
         scenario="ring_churn",
         violates=("safety kv.version", "safety kv.provenance"),
         seeds=first(0, 30),
@@ -506,8 +507,8 @@ CANARIES = (
         name="acks-write-below-quorum",
         breaks="A write on the fast path completes after one acknowledgment instead of two.",
         module="microos.ring.fast_path",
-        text="                write.needed -= 1\n",
-        replacement="                write.needed = 0\n",
+        text="continue\n                write.needed -= 1\n",
+        replacement="continue\n                write.needed = 0\n",
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
         seeds=first(0, 30),
