@@ -21,7 +21,8 @@ class SeriesTotal:
         """The cumulative counts of `prometheus_client` histograms, by upper bound."""
 
     def add(self, key: SeriesKey, value: SeriesValue) -> None:
-        suffix, labels = key[0], dict(key[1])
+        suffix, pairs = key
+        labels = dict(pairs)
         if isinstance(value, Distribution):
             self.distribution.merge(upscale(value))
             self.value += value.count
@@ -43,10 +44,17 @@ class SeriesTotal:
         """Estimate a quantile, within a classic bucket as `histogram_quantile` does."""
         if self.distribution.count:
             return self.distribution.quantile(fraction)
-        rank, lower, below = fraction * self._buckets.get(inf, 0.0), 0.0, 0.0
-        for bound, count in sorted(self._buckets.items()) if rank > 0 else ():
+        rank = fraction * self._buckets.get(inf, 0.0)
+        if not rank > 0:
+            return None
+        previous_bound = 0.0
+        previous_count = 0.0
+        for bound, count in sorted(self._buckets.items()):
             if count >= rank:
-                share = (rank - below) / (count - below)
-                return lower if bound == inf else lower + (bound - lower) * share
-            lower, below = bound, count
+                if bound == inf:
+                    return previous_bound  # There is no upper bound to interpolate toward.
+                share = (rank - previous_count) / (count - previous_count)
+                return previous_bound + (bound - previous_bound) * share
+            previous_bound = bound
+            previous_count = count
         return None

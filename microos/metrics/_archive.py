@@ -36,6 +36,7 @@ from microos.metrics._traffic import (
     STORE,
     ArchivedPoint,
     CallerBatches,
+    CallKind,
     HistoryPoint,
     decode_archived,
     decode_batches,
@@ -93,24 +94,20 @@ class HistoryArchive:
         try:
             with self._kernel.telemetry.recorder.span(INTERNAL, BUCKET), on_behalf_of(None):
                 # One replica suffices, because callers also report their latest batches directly.
-                found = await self._bucket.get_many(starts, consistency="one", timeout=timeout)
+                points = await self._bucket.get_many(starts, consistency="one", timeout=timeout)
         except MicroosError:
             return None
-        return {starts[key]: point for key, point in found.items()}
+        return {starts[key]: point for key, point in points.items()}
 
     async def _handle_store(self, call: IncomingCall) -> bytes:
         """Merge a process's own batches into the archive, which needs no scope."""
-        request, write = decode_batches(call.body), self._next
+        request = decode_batches(call.body)
+        write = self._next
         if is_untrusted(call.caller):
             client = calling_client(self._kernel, call)
             request = request.attributed(client, self._kernel.members.may_announce)
-        if any(
-            max(calls.count, calls.errors, calls.rejections) > COUNT_MAX
-            for batch in request.batches
-            for names in batch.point.calls.values()
-            for calls in names.values()
-        ):
-            raise LimitError(f"a history batch can hold at most {COUNT_MAX} calls", reason="count")
+        for batch in request.batches:
+            _check_counts(batch.point)
         if len(write.requests) >= PROCESSES_MAX:
             raise UnavailableError("too many history batches are queued; retry on another member")
         write.requests.append(request)
@@ -124,19 +121,26 @@ class HistoryArchive:
         with self._kernel.telemetry.recorder.span(INTERNAL, BUCKET).as_current():
             while True:
                 await self._is_needed.wait()
-                write, self._next, self._is_needed = self._next, _ArchiveWrite(), trio.Event()
-                now = self._clock.wall()
-                batches = [batch for request in write.requests for batch in request.batches]
-                starts = [batch.start for batch in batches if batch.is_timely(now)]
-                if len(starts) < len(batches):
-                    self._kernel.runtime.counters["history.lost"] += len(batches) - len(starts)
-                async with trio.open_nursery() as nursery:
-                    for length, period in zip(LENGTHS, PERIODS, strict=True):
-                        for start in sorted({start_of(each, length) for each in starts}):
-                            merge = partial(_merge, write.requests, start, length, now)
-                            ttl = period + 2 * length + BATCH_AGE_MAX
-                            nursery.start_soon(self._update, write, f"{length}/{start}", merge, ttl)
+                # Requests that arrive during this write are collected for the next one.
+                write = self._next
+                self._next = _ArchiveWrite()
+                self._is_needed = trio.Event()
+                await self._write(write)
                 write.ended.set()
+
+    async def _write(self, write: _ArchiveWrite) -> None:
+        """Merge the requests into every key whose interval they touch, at every resolution."""
+        now = self._clock.wall()
+        batches = [batch for request in write.requests for batch in request.batches]
+        starts = [batch.start for batch in batches if batch.is_timely(now)]
+        if len(starts) < len(batches):
+            self._kernel.runtime.counters["history.lost"] += len(batches) - len(starts)
+        async with trio.open_nursery() as nursery:
+            for length, period in zip(LENGTHS, PERIODS, strict=True):
+                ttl = period + 2 * length + BATCH_AGE_MAX
+                for start in sorted({start_of(each, length) for each in starts}):
+                    merge = partial(_merge, write.requests, start, length, now)
+                    nursery.start_soon(self._update, write, f"{length}/{start}", merge, ttl)
 
     async def _update(
         self, write: _ArchiveWrite, key: str, merge: Callable[[bytes], bytes], ttl: float
@@ -149,6 +153,14 @@ class HistoryArchive:
                 self._kernel.telemetry.internal_error("history", error)
 
 
+def _check_counts(point: HistoryPoint) -> None:
+    for names in point.calls.values():
+        for calls in names.values():
+            if max(calls.count, calls.errors, calls.rejections) > COUNT_MAX:
+                message = f"a history batch can hold at most {COUNT_MAX} calls"
+                raise LimitError(message, reason="count")
+
+
 def _merge(
     requests: Sequence[CallerBatches], start: int, length: int, now: float, stored: bytes
 ) -> bytes:
@@ -157,17 +169,20 @@ def _merge(
     for request in requests:
         for batch in request.batches:
             is_due = start_of(batch.start, length) == start and batch.is_timely(now)
-            if is_due and not point.contains(request, batch):
-                is_listed = request.caller in point.callers or len(point.callers) < CALLERS_MAX
-                caller = request.caller if is_listed else OVERFLOW
-                point.callers.setdefault(caller, HistoryPoint()).add(batch.point)
-                point.since = min(point.since, batch.start)
-                point.merged.pop(request.process, None)
-                point.merged[request.process] = batch.number, batch.start
+            # Skipping what the point already contains makes a batch safe to resend.
+            if not is_due or point.contains(request, batch):
+                continue
+            has_room = request.caller in point.callers or len(point.callers) < CALLERS_MAX
+            caller = request.caller if has_room else OVERFLOW
+            point.callers.setdefault(caller, HistoryPoint()).add(batch.point)
+            point.since = min(point.since, batch.start)
+            point.merged.pop(request.process, None)  # The most recent process goes last.
+            point.merged[request.process] = batch.number, batch.start
+    # A process can be forgotten once its last batch is too old to be accepted again.
     point.merged = {
-        process: last
-        for process, last in list(point.merged.items())[-PROCESSES_MAX:]
-        if last[1] > now - 2 * BATCH_AGE_MAX
+        process: (number, batch_start)
+        for process, (number, batch_start) in list(point.merged.items())[-PROCESSES_MAX:]
+        if batch_start > now - 2 * BATCH_AGE_MAX
     }
     _trim(point.callers)
     return encode_in_order(point)
@@ -178,12 +193,22 @@ def _trim(callers: dict[str, HistoryPoint]) -> None:
     sizes = {name: len(msgspec.msgpack.encode(own)) for name, own in callers.items()}
     while sum(sizes.values()) > POINT_BYTES:
         largest = max(sizes, key=sizes.__getitem__)
-        calls = callers[largest].calls
-        # Instances go first, starting with those that haven't been called for the longest time.
-        kind = "attempt" if "attempt" in calls else max(calls, key=lambda k: len(calls[k]))
-        names = list(calls.pop(kind).items())
-        if kind != "attempt":
-            names.sort(key=lambda item: (item[1].errors, item[1].count))
-        if len(names) > 1:
-            calls[kind] = dict(names[len(names) // 2 :])
+        _halve(callers[largest])
         sizes[largest] = len(msgspec.msgpack.encode(callers[largest]))
+
+
+def _halve(point: HistoryPoint) -> None:
+    """Drop the less important half of the names of one kind of call."""
+    calls = point.calls
+    kind: CallKind
+    if "attempt" in calls:
+        # Instances go first, starting with those that haven't been called for the longest time.
+        kind = "attempt"
+        by_importance = list(calls[kind])
+    else:
+        kind = max(calls, key=lambda each: len(calls[each]))
+        names = calls[kind]
+        by_importance = sorted(names, key=lambda name: (names[name].errors, names[name].count))
+    statistics = calls.pop(kind)
+    if len(by_importance) > 1:
+        calls[kind] = {name: statistics[name] for name in by_importance[len(by_importance) // 2 :]}

@@ -9,7 +9,7 @@ Every step has a timeout and none needs a quorum. Whatever couldn't be read is r
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -27,6 +27,7 @@ from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.metrics._ledger import (
+    InstanceProcess,
     InstanceTotals,
     LedgerSnapshot,
     MetricLedger,
@@ -72,65 +73,93 @@ class MetricGathering:
         self._ledger = ledger
         self._snapshot = ledger.latest
         self._request = request
+        self._is_for_prometheus = request.purpose == "prometheus"
         self._timeout = timeout
         self._deadline = self._clock.now() + 2 * timeout
         self._collected: MetricSets = {}
         self._states: dict[str, bool] = {}
+        """Whether each step has succeeded, by name."""
         self._scraped: set[int] | None = None
+        """The hashes of the series that Prometheus has seen, or None if they are unknown."""
         self.is_recorded = False
         """Whether the ledger has every series and every value of the result."""
 
     async def run(self, query: ClusterQuery[Raw]) -> ClusterReport:
-        kernel, request = self._kernel, self._request
         async with trio.open_nursery() as nursery:
-            for name in kernel.telemetry.cluster_collectors if request.is_scrape else ():
-                nursery.start_soon(self._run_step, name, self._deadline, self._collect, name)
-            async with trio.open_nursery() as reading:
-                deadline = self._clock.now() + self._timeout
-                reading.start_soon(self._run_step, "ledger", deadline, self._read)
-                responses, missing = await query.collect(encode_in_order(request), self._timeout)
-            # While this scrape waited, another target may have shown a silent node's newer values.
-            if missing and request.purpose == "prometheus" and self._states["ledger"]:
-                await self._run_step("ledger", self._deadline, self._read)
-            reports, has_ledger = [], self._states["ledger"]
-            for name, response in sorted(responses.items()):
-                try:
-                    reports.append(decode_report(memoryview(response)))
-                except MicroosError:
-                    missing += (name,)
-                await trio.lowlevel.checkpoint()
+            if self._request.is_scrape:
+                for name in self._kernel.telemetry.cluster_collectors:
+                    nursery.start_soon(self._run_step, name, self._deadline, self._collect, name)
+            reports, missing = await self._ask_nodes(query)
+            has_ledger = self._states["ledger"]
             if has_ledger:
+                # Store the values before showing them, or a kill could make a counter go back.
                 await self._run_step("ledger", self._deadline, self._store, reports)
             # A node that has left in the meantime isn't missing.
             absent = [
                 member
-                for member in listed_members(kernel.members.all())
+                for member in listed_members(self._kernel.members.all())
                 if member.name in missing and member.state is not MemberState.LEFT
             ]
-            # A frozen instance stays visible after gossip has given up on it.
-            frozen = [
-                member
-                for member in kernel.members.all()
-                if member.state is MemberState.DEAD and member.is_client and not member.is_refused
-            ]
-            snapshot = LedgerSnapshot(self._snapshot.directory, dict(self._snapshot.counts))
-            callees = current_callees(kernel.members.all(), self._clock.now())
-            sum_instances = partial(
-                _combine_instances, request, snapshot, reports, absent + frozen, callees
-            )
-            # Prometheus takes any step back from what it has already seen for a counter reset.
-            is_behind = request.purpose == "prometheus" and any(
-                each.has_unrecorded_scrape for each in reports
-            )
-            if is_behind:
-                self._scraped = None
-            is_current = has_ledger and not is_behind
-            instances = await kernel.runtime.work(partial(sum_instances, has_ledger=is_current))
-            if request.purpose == "prometheus" and has_ledger:
+            instances = await self._add_up(reports, absent, has_ledger=has_ledger)
+            if self._is_for_prometheus and has_ledger:
                 await self._run_step("series", self._deadline, self._start_at_zero, instances)
-        self.is_recorded = self._states.pop("series", False) and self._states["ledger"]
-        cluster = self._collected | collector_states(self._states) if request.is_scrape else {}
-        return ClusterReport(instances, tuple(sorted(m.name for m in absent)), has_ledger, cluster)
+
+        # This step isn't a source of metrics, so it must not appear in `microos_collector_up`.
+        has_stored_series = self._states.pop("series", False)
+        self.is_recorded = has_stored_series and self._states["ledger"]
+        cluster: MetricSets = {}
+        if self._request.is_scrape:
+            cluster = self._collected | collector_states(self._states)
+        absent_names = tuple(sorted(member.name for member in absent))
+        return ClusterReport(instances, absent_names, has_ledger, cluster)
+
+    async def _ask_nodes(
+        self, query: ClusterQuery[Raw]
+    ) -> tuple[list[MetricReport], tuple[str, ...]]:
+        """Return the reports and the names of the nodes without one, and also read the ledger."""
+        async with trio.open_nursery() as nursery:
+            deadline = self._clock.now() + self._timeout
+            nursery.start_soon(self._run_step, "ledger", deadline, self._read)
+            responses, missing = await query.collect(encode_in_order(self._request), self._timeout)
+        # While this scrape waited, another target may have shown a silent node's newer values.
+        if missing and self._is_for_prometheus and self._states["ledger"]:
+            await self._run_step("ledger", self._deadline, self._read)
+        reports = []
+        for name, response in sorted(responses.items()):
+            try:
+                reports.append(decode_report(memoryview(response)))
+            except MicroosError:
+                missing += (name,)
+            await trio.lowlevel.checkpoint()  # Decoding many reports would block the event loop.
+        return reports, missing
+
+    async def _add_up(
+        self, reports: list[MetricReport], absent: list[GossipMember], *, has_ledger: bool
+    ) -> list[InstanceMetrics]:
+        """Compute the metrics of each instance, in a thread."""
+        members = self._kernel.members.all()
+        # A frozen instance stays visible after gossip has given up on it.
+        frozen = [
+            member
+            for member in members
+            if member.state is MemberState.DEAD and member.is_client and not member.is_refused
+        ]
+        # If a node has shown Prometheus values that it couldn't store, the ledger is behind, and
+        # Prometheus takes any step back from what it has already seen for a counter reset.
+        is_behind = self._is_for_prometheus and any(each.has_unrecorded_scrape for each in reports)
+        if is_behind:
+            self._scraped = None
+        combiner = _InstanceCombiner(
+            self._request,
+            # The thread gets a copy, because a concurrent gathering may store into the original.
+            LedgerSnapshot(self._snapshot.directory, dict(self._snapshot.counts)),
+            reports,
+            silent=absent + frozen,
+            callees=current_callees(members, self._clock.now()),
+            is_ledger_current=has_ledger and not is_behind,
+        )
+        instances: list[InstanceMetrics] = await self._kernel.runtime.work(combiner.combine)
+        return instances
 
     async def _run_step(
         self, name: str, deadline: float, step: Callable[..., Awaitable[bool]], *arguments: object
@@ -150,7 +179,7 @@ class MetricGathering:
         return True
 
     async def _read(self) -> bool:
-        if self._request.purpose == "prometheus":
+        if self._is_for_prometheus:
             data = await self._ledger.bucket.get(SCRAPED, timeout=self._timeout)
             self._scraped = None if data is None else set(_decode_hashes(data))
         self._snapshot = await self._ledger.read(self._timeout)
@@ -165,13 +194,16 @@ class MetricGathering:
         `rate` and `increase` only see the differences between samples, so they would otherwise miss
         everything that a series counted before its first sample, such as a service's first errors.
         """
-        work, scraped = self._kernel.runtime.work, self._scraped
+        work = self._kernel.runtime.work
+        scraped = self._scraped
         hashes, zeroed = await work(partial(_zero_new_series, instances, scraped or set()))
 
         def change(data: bytes) -> bytes:
-            known = hashes | set(_decode_hashes(data) if data else ())
+            stored = _decode_hashes(data) if data else ()
+            merged = hashes.union(stored)
             # Forget the series that have ended once they are the majority.
-            return encode_in_order(sorted(known if len(known) < 2 * len(hashes) else hashes))
+            kept = merged if len(merged) < 2 * len(hashes) else hashes
+            return encode_in_order(sorted(kept))
 
         # If this write fails, the true values are shown, because a series must not stay at 0.
         await self._ledger.bucket.update(
@@ -186,82 +218,123 @@ def _zero_new_series(
     instances: list[InstanceMetrics], scraped: set[int]
 ) -> tuple[set[int], list[InstanceMetrics]]:
     """Return the hashes of all cumulative series, and the instances with new series set to 0."""
-    hashes, zeroed = set(), []
+    hashes = set()
+    zeroed = []
     for instance in instances:
-        metrics = dict(instance.metrics)
         # Without an instance label, a process is only shown under its node name for the time being.
-        for key, each in cumulative(metrics).items() if instance.instance != instance.node else ():
-            new: dict[SeriesKey, float | Distribution] = {}
-            for labels, value in each.series.items():
-                hashes.add(hashed := xxh3(f"{instance.instance} {key} {labels}".encode()))
-                if hashed not in scraped:
-                    new[labels] = Distribution() if isinstance(value, Distribution) else 0.0
-            if new:
-                metrics[key] = replace(each, series=each.series | new)
+        if instance.instance == instance.node:
+            zeroed.append(instance)
+            continue
+        metrics = dict(instance.metrics)
+        for key, metric in cumulative(metrics).items():
+            zeros: dict[SeriesKey, float | Distribution] = {}
+            for labels, value in metric.series.items():
+                series_hash = xxh3(f"{instance.instance} {key} {labels}".encode())
+                hashes.add(series_hash)
+                if series_hash not in scraped:
+                    zeros[labels] = Distribution() if isinstance(value, Distribution) else 0.0
+            if zeros:
+                metrics[key] = replace(metric, series=metric.series | zeros)
         zeroed.append(replace(instance, metrics=metrics))
     return hashes, zeroed
 
 
-def _combine_instances(
-    request: MetricRequest,
-    snapshot: LedgerSnapshot,
-    reports: Sequence[MetricReport],
-    absent: Sequence[GossipMember],
-    callees: Collection[str],
-    *,
-    has_ledger: bool,
-) -> list[InstanceMetrics]:
-    """Combine the ledger with the current reports and the nodes that didn't respond."""
-    responded = {report.reporter: report for report in reports}
-    silent = {member.node_id: member for member in absent}
-    directory, counts = snapshot.directory, snapshot.counts
-    labels = instances_by_reporter(directory)
-    found = [_by_node_name(each, each.metrics) for each in reports if each.reporter not in labels]
-    # The counts that a metric collected before a deployment changed its type are left out.
-    declared = {key: each.name for report in reports for key, each in report.metrics.items()}
-    names = set(declared.values())
-    for label, processes in sorted(directory.items()):
-        record = counts.get(label, InstanceTotals())
-        running = [each.reporter for each in processes if not each.has_exited]
-        present = [responded[reporter] for reporter in running if reporter in responded]
-        for report in present:
-            record = record.with_report(report.reporter, cumulative(report.metrics))
-        record = record.without_callees(callees)
-        parts = [
-            {k: v for k, v in request.select(each).items() if k in declared or v.name not in names}
-            for each in (record.exited, *record.entries.values())
-        ]
+class _InstanceCombiner:
+    """Combines the ledger with the current reports and the nodes that didn't respond."""
+
+    def __init__(
+        self,
+        request: MetricRequest,
+        ledger: LedgerSnapshot,
+        reports: Sequence[MetricReport],
+        *,
+        silent: Sequence[GossipMember],
+        callees: Collection[str],
+        is_ledger_current: bool,
+    ) -> None:
+        self._request = request
+        self._ledger = ledger
+        self._reports = {report.reporter: report for report in reports}
+        self._silent = {member.node_id: member for member in silent}
+        """The nodes that didn't respond, and haven't been matched with an instance yet."""
+        self._callees = callees
+        self._is_ledger_current = is_ledger_current
+        self._declared_keys: set[str] = set()
+        self._declared_names: set[str] = set()
+
+    def combine(self) -> list[InstanceMetrics]:
+        labels = instances_by_reporter(self._ledger.directory)
+        instances = []
+        for report in self._reports.values():
+            self._declared_keys.update(report.metrics)
+            self._declared_names.update(metric.name for metric in report.metrics.values())
+            if report.reporter not in labels:
+                instances.append(_by_node_name(report, report.metrics))
+        for label, processes in sorted(self._ledger.directory.items()):
+            instances += self._describe_instance(label, processes)
+        instances += self._describe_remaining_silent_nodes()
+        return instances
+
+    def _describe_instance(
+        self, label: str, processes: list[InstanceProcess]
+    ) -> Iterator[InstanceMetrics]:
+        """Yield an instance, preceded by any of its former processes that have returned."""
+        running = [process.reporter for process in processes if not process.has_exited]
+        reports = [self._reports[reporter] for reporter in running if reporter in self._reports]
+        counts = self._sum_counts(label, reports)
+        if reports:
+            # Gauges describe one process, so those of the former ones go under their node names.
+            *returned, holder = reports
+            for report in returned:
+                yield _by_node_name(report, _non_cumulative(report))
+            yield replace(_by_node_name(holder, counts | _non_cumulative(holder)), instance=label)
+            return
+        current = processes[-1]
+        if not current.has_exited and current.node_id in self._silent:
+            member = self._silent.pop(current.node_id)
+            yield InstanceMetrics(label, current.service, counts, node=member.name)
+        elif counts:
+            yield InstanceMetrics(label, current.service, counts)
+
+    def _sum_counts(self, label: str, reports: list[MetricReport]) -> MetricSets:
+        """Return an instance's counters and histograms, over all processes that have held it."""
         # Other nodes may be showing newer values than this node remembers, and Prometheus would
         # take each step back for a counter reset.
-        if request.is_scrape and not has_ledger and not present:
-            parts = []
-        metrics = (
-            sum_metrics(downscale(each, 1) for each in parts)
-            if request.is_scrape
-            else sum_metrics(parts)
-        )
-        instance = InstanceMetrics(label, processes[-1].service, metrics)
-        if present:
-            *returned, holder = present
-            found += (_by_node_name(each, _non_cumulative(each)) for each in returned)
-            instance = replace(
-                _by_node_name(holder, metrics | _non_cumulative(holder)), instance=label
-            )
-        elif not processes[-1].has_exited and (member := silent.pop(processes[-1].node_id, None)):
-            instance = replace(instance, node=member.name)
-        if instance.metrics or instance.node:
-            found.append(instance)
-    # A dead node whose instance has a new process was replaced, and one with a final report is
-    # stopping.
-    former = {each.node_id: each for processes in directory.values() for each in processes}
-    for member in silent.values():
-        process = former.get(member.node_id)
-        is_dead = member.state is MemberState.DEAD
-        if not (process.has_exited or is_dead if process else is_dead and member.is_client):
-            found.append(
-                InstanceMetrics(member.name, process.service if process else "", {}, member.name)
-            )
-    return found
+        if self._request.is_scrape and not self._is_ledger_current and not reports:
+            return {}
+        totals = self._ledger.counts.get(label, InstanceTotals())
+        for report in reports:
+            totals = totals.with_report(report.reporter, cumulative(report.metrics))
+        totals = totals.without_callees(self._callees)
+        parts = [self._select(part) for part in (totals.exited, *totals.entries.values())]
+        if self._request.is_scrape:
+            # The exposition only has one bucket per power of two.
+            return sum_metrics(downscale(part, factor=1) for part in parts)
+        return sum_metrics(parts)
+
+    def _select(self, metrics: MetricSets) -> MetricSets:
+        """Return the requested metrics, except counts from before a deployment changed the type."""
+        return {
+            key: metric
+            for key, metric in self._request.select(metrics).items()
+            if key in self._declared_keys or metric.name not in self._declared_names
+        }
+
+    def _describe_remaining_silent_nodes(self) -> Iterator[InstanceMetrics]:
+        """Yield an empty entry for each silent node that holds no instance but should be up."""
+        former = {}
+        for processes in self._ledger.directory.values():
+            former.update({process.node_id: process for process in processes})
+        for member in self._silent.values():
+            process = former.get(member.node_id)
+            is_dead = member.state is MemberState.DEAD
+            if process is None:
+                if not (is_dead and member.is_client):
+                    yield InstanceMetrics(member.name, service="", metrics={}, node=member.name)
+            # A dead node whose instance has a new process was replaced, and one with a final report
+            # is stopping.
+            elif not is_dead and not process.has_exited:
+                yield InstanceMetrics(member.name, process.service, metrics={}, node=member.name)
 
 
 def _non_cumulative(report: MetricReport) -> MetricSets:
@@ -269,5 +342,6 @@ def _non_cumulative(report: MetricReport) -> MetricSets:
 
 
 def _by_node_name(report: MetricReport, metrics: MetricSets) -> InstanceMetrics:
-    service = "".join(report.services[:1])
-    return InstanceMetrics(report.node, service, metrics, report.node, report.services, is_up=True)
+    return InstanceMetrics(
+        report.node, report.service, metrics, report.node, report.services, is_up=True
+    )

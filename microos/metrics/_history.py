@@ -11,6 +11,7 @@ also sends its new outgoing calls to the archive (`_archive.py`), where they out
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from math import inf
 from typing import get_args
 
@@ -100,7 +101,8 @@ class PointStore:
         begin = start_of(time, LENGTHS[0])
         if begin != self._begin:
             self._complete[0][self._begin] = msgspec.msgpack.encode(self._newest)
-            self._begin, self._newest = begin, HistoryPoint()
+            self._begin = begin
+            self._newest = HistoryPoint()
             self._merge()
             for points, period, length in zip(self._complete, PERIODS, LENGTHS, strict=True):
                 # If the wall clock was set back, this also drops points that lie in the future.
@@ -110,31 +112,46 @@ class PointStore:
 
     def _merge(self) -> None:
         """Downsample the complete points into the lower resolutions."""
-        for short, long, length in zip(
-            self._complete, self._complete[1:], LENGTHS[1:], strict=False
-        ):
-            for begin in {start_of(b, length): None for b in short}:
-                if begin + length <= self._begin and begin not in long:
-                    merged = HistoryPoint()
-                    for each, point in short.items():
-                        if start_of(each, length) == begin:
-                            merged.add(decode_point(point))
-                    attempts = merged.calls.get("attempt", {})
-                    for name in list(attempts)[:-NAMES_MAX]:  # Recycled workers have new names.
-                        del attempts[name]
-                    long[begin] = msgspec.msgpack.encode(merged)
+        for level in range(1, len(LENGTHS)):
+            fine = self._complete[level - 1]
+            coarse = self._complete[level]
+            length = LENGTHS[level]
+            intervals: dict[int, list[bytes]] = {}
+            for begin, point in fine.items():
+                intervals.setdefault(start_of(begin, length), []).append(point)
+            for begin, points in intervals.items():
+                has_ended = begin + length <= self._begin
+                if has_ended and begin not in coarse:
+                    coarse[begin] = _sum_points(points)
 
     def read(self, query: HistoryQuery) -> list[tuple[int, bytes]]:
         """Return (start time, data point) pairs for the requested period.
 
         Recent intervals that haven't been downsampled yet are returned at a higher resolution.
         """
-        found: list[tuple[int, bytes]] = []
+        selected: list[tuple[int, bytes]] = []
         after = self._begin - LENGTHS[0] if query.is_live else 0
-        for number in range(PERIODS.index(query.period), -1, -1):
-            found += [(b, point) for b, point in self._complete[number].items() if b >= after]
-            after = max(after, start_of(self._begin, LENGTHS[number]))
-        return [*found, (self._begin, msgspec.msgpack.encode(self._newest))]
+        for level in range(PERIODS.index(query.period), -1, -1):
+            points = self._complete[level]
+            selected += [(begin, point) for begin, point in points.items() if begin >= after]
+            # The next finer resolution only has to cover this one's unfinished interval.
+            after = max(after, start_of(self._begin, LENGTHS[level]))
+        return [*selected, (self._begin, msgspec.msgpack.encode(self._newest))]
+
+
+def _sum_points(points: list[bytes]) -> bytes:
+    total = HistoryPoint()
+    for point in points:
+        total.add(decode_point(point))
+    attempts = total.calls.get("attempt", {})
+    for name in list(attempts)[:-NAMES_MAX]:  # Recycled workers have new names.
+        del attempts[name]
+    return msgspec.msgpack.encode(total)
+
+
+def _is_former_callee(callees: set[str], labels: tuple[str, ...]) -> bool:
+    _service, callee, *_ = labels
+    return callee not in callees
 
 
 class History(Handle):
@@ -235,7 +252,8 @@ class History(Handle):
         """Send the unacknowledged batches to the archive. Those that fail are resent later."""
         if not self._has_unarchived_batches():
             return
-        last = self._sent = self._batches[-1].number
+        last = self._batches[-1].number
+        self._sent = last
         body = encode_in_order(self._batches_after(self._archived))
         try:
             await ask_member(
@@ -269,6 +287,8 @@ class History(Handle):
         if calls.keys() <= {"commit"}:  # Even an idle node commits now and then.
             return
         newest = self._batches[-1] if self._batches else HistoryBatch(0, start, sample)
+        # A batch must not change once it has been sent, because the archive ignores a number that
+        # it has already merged.
         if newest.number <= self._sent or newest.start != start:
             if len(self._batches) == POINTS and self._batches[0].number > self._archived:
                 self._kernel.runtime.counters["history.lost"] += 1
@@ -277,28 +297,32 @@ class History(Handle):
 
     def _sample(self) -> None:
         """Record the activity since the last sample. This takes about 1 ms per 50 endpoints."""
-        now, used = self._clock.now(), cpu_time()
+        now = self._clock.now()
+        used = cpu_time()
+        # Samples are taken just after an interval ends, so file the activity under its midpoint.
         time = self._clock.wall() - (now - self._sampled) / 2
         point = HistoryPoint(cpu=used - self._cpu)
-        self._sampled, self._cpu = now, used
+        self._sampled = now
+        self._cpu = used
         for kind in KINDS:
             durations = self._kernel.telemetry.metrics.by_name.get(
                 f"microos_{kind}_duration_seconds"
             )
             if durations is None:
                 continue
-            recent = durations.take()
-            for (*names, outcome, _), found in recent.items():
+            for (*names, outcome, _), latencies in durations.take().items():
                 # A cancelled call is neither a success nor an error. A cancelled attempt still
                 # shows for how long an instance didn't respond.
-                if outcome != CANCELLED or kind == "attempt":
-                    name = self._name_of(kind, "@".join(names))
-                    calls = point.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
-                    errors, rejections = (found.count * (outcome == o) for o in (FAILED, REJECTED))
-                    calls.add(CallStatistics(errors, found, rejections))
+                if outcome == CANCELLED and kind != "attempt":
+                    continue
+                name = self._name_of(kind, "@".join(names))
+                calls = point.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
+                errors = latencies.count if outcome == FAILED else 0
+                rejections = latencies.count if outcome == REJECTED else 0
+                calls.add(CallStatistics(errors, latencies, rejections))
             if kind == "attempt" and durations.has_series:
-                known = current_callees(self._kernel.members.all(), now)
-                durations.prune(lambda labels, known=known: labels[1] not in known)
+                callees = current_callees(self._kernel.members.all(), now)
+                durations.prune(partial(_is_former_callee, callees))
         self._points.point_at(time).add(point)
         self._add_to_batch(start_of(time, LENGTHS[0]), point)
 
@@ -306,7 +330,8 @@ class History(Handle):
         """Return the name under which calls are counted."""
         if kind == "handler":
             return service_of(name)
-        if kind in ("rpc", "http") and name not in (names := self._names[kind]):
+        names = self._names.get(kind)
+        if names is not None and name not in names:
             if len(names) >= NAMES_MAX:
                 name = OVERFLOW
             names.add(name)

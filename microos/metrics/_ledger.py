@@ -16,7 +16,7 @@ Invariants:
   partitioned. If it returns, it updates that entry and nothing is counted twice.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -85,6 +85,8 @@ class InstanceProcess(msgspec.Struct, frozen=True, array_like=True):
 InstanceDirectory = dict[str, list[InstanceProcess]]
 """The processes of each instance, the current one last."""
 
+_ProcessTest = Callable[[InstanceProcess], bool]
+
 
 class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
     """The counters and histograms of an instance's processes."""
@@ -102,39 +104,65 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
         """Return the record with a process's newer values, or itself if there are none."""
         if reporter in self.closed:
             return self
-        known, changed, exited = self.entries.get(reporter, {}), {}, self.exited
-        for key, each in metrics.items():
-            if (before := known.get(key)) is None:
-                changed[key] = each
-            elif each.sequence >= before.sequence and each.series != before.series:
-                # A series that the application has removed keeps its count.
-                changed[key] = replace(each, series=before.series | each.series)
-                if lost := lost_to_reset(before, each):
-                    exited = sum_metrics([exited, {key: replace(each, series=lost)}])
+        entry = self.entries.get(reporter, {})
+        exited = self.exited
+        changed = {}
+        for key, metric in metrics.items():
+            before = entry.get(key)
+            if before is None:
+                changed[key] = metric
+                continue
+            # Reports can overtake each other, and an older one would look like a reset.
+            if metric.sequence < before.sequence or metric.series == before.series:
+                continue
+            # A series that the application has removed keeps its count.
+            changed[key] = replace(metric, series=before.series | metric.series)
+            if lost := lost_to_reset(before, metric):
+                exited = sum_metrics([exited, {key: replace(metric, series=lost)}])
         if not changed:
             return self
-        others = {key: entry for key, entry in self.entries.items() if key != reporter}
-        return replace(self, exited=exited, entries=others | {reporter: known | changed})
+        entries = dict(self.entries)
+        entries.pop(reporter, None)  # The most recently changed entry goes last.
+        entries[reporter] = entry | changed
+        return replace(self, exited=exited, entries=entries)
 
     def without_entry(self, reporter: str) -> "InstanceTotals":
         """Return the record with a process's entry added to `exited`."""
         entries = dict(self.entries)
-        return replace(
-            self, exited=sum_metrics([self.exited, entries.pop(reporter, {})]), entries=entries
-        )
+        entry = entries.pop(reporter, {})
+        return replace(self, exited=sum_metrics([self.exited, entry]), entries=entries)
+
+    def with_exit(self, reporter: str) -> "InstanceTotals":
+        """Return the record with a process closed, so that its late reports aren't added again."""
+        if reporter in self.closed:
+            return self
+        closed = (*self.closed[-PROCESSES_MAX:], reporter)
+        return replace(self.without_entry(reporter), closed=closed)
+
+    def without_metrics(self, keys: Collection[str]) -> "InstanceTotals":
+        """Return the record without some metrics, in all of its parts."""
+
+        def prune(metrics: MetricSets) -> MetricSets:
+            return {key: metric for key, metric in metrics.items() if key not in keys}
+
+        entries = {reporter: prune(metrics) for reporter, metrics in self.entries.items()}
+        return replace(self, exited=prune(self.exited), entries=entries)
 
     def without_callees(self, known: Collection[str]) -> "InstanceTotals":
         """Return the record without the attempts that were sent to nodes other than `known`."""
 
         def prune(metrics: MetricSets) -> MetricSets:
-            if (each := metrics.get(_ATTEMPTS)) is None:
+            attempts = metrics.get(_ATTEMPTS)
+            if attempts is None:
                 return metrics
             series = {
-                k: v for k, v in each.series.items() if dict(k[1]).get("callee_instance") in known
+                (suffix, labels): value
+                for (suffix, labels), value in attempts.series.items()
+                if dict(labels).get("callee_instance") in known
             }
-            if len(series) == len(each.series):
+            if len(series) == len(attempts.series):
                 return metrics  # `_TotalsCodec` recognizes an unchanged part by its identity.
-            return metrics | {_ATTEMPTS: replace(each, series=series)}
+            return metrics | {_ATTEMPTS: replace(attempts, series=series)}
 
         entries = {reporter: prune(metrics) for reporter, metrics in self.entries.items()}
         return replace(self, exited=prune(self.exited), entries=entries)
@@ -173,8 +201,10 @@ class _TotalsCodec:
 
     def decode(self, data: bytes) -> InstanceTotals:
         def decode_part(raw: Raw) -> tuple[Raw, MetricSets]:
-            known = next((pair for pair in self._parts if pair[0] == raw), None)
-            return known or (raw.copy(), _decode_part(memoryview(raw)))
+            for known_raw, metrics in self._parts:
+                if known_raw == raw:
+                    return known_raw, metrics
+            return raw.copy(), _decode_part(memoryview(raw))
 
         record = _decode_totals(data)
         self._parts = [decode_part(raw) for raw in (record.exited, *record.entries.values())]
@@ -184,13 +214,19 @@ class _TotalsCodec:
 
     def encode(self, counts: InstanceTotals) -> bytes:
         def encode_part(metrics: MetricSets) -> tuple[Raw, MetricSets]:
-            known = next((pair for pair in self._parts if pair[1] is metrics), None)
-            return known or (Raw(encode_in_order(metrics)), metrics)
+            for raw, known_metrics in self._parts:
+                if known_metrics is metrics:
+                    return raw, metrics
+            return Raw(encode_in_order(metrics)), metrics
 
         self._parts = [encode_part(each) for each in (counts.exited, *counts.entries.values())]
         exited, *parts = (raw for raw, _ in self._parts)
         entries = dict(zip(counts.entries, parts, strict=True))
         return encode_in_order(_EncodedTotals(exited, entries, counts.closed, counts.written))
+
+
+def _directory_from(data: bytes | None) -> InstanceDirectory:
+    return _decode_directory(data) if data else {}
 
 
 def group_of(instance: str) -> str:
@@ -218,12 +254,12 @@ class MetricLedger:
 
     async def read(self, timeout: float) -> LedgerSnapshot:
         """Return all instances, or raise `MicroosError`."""
-        data = await self.bucket.get(DIRECTORY, timeout=timeout)
-        directory, counts = _decode_directory(data) if data else {}, {}
-        self._codecs = codecs = {
-            instance: self._codecs.get(instance) or _TotalsCodec() for instance in directory
-        }
+        directory = _directory_from(await self.bucket.get(DIRECTORY, timeout=timeout))
+        # Use the local variable below, because a concurrent read may replace `self._codecs`.
+        codecs = {instance: self._codecs.get(instance) or _TotalsCodec() for instance in directory}
+        self._codecs = codecs
         records = await self.bucket.get_many(list(directory), timeout=timeout)
+        counts = {}
         for instance, record in records.items():
             counts[instance] = codecs[instance].decode(record)
             await trio.lowlevel.checkpoint()
@@ -233,7 +269,7 @@ class MetricLedger:
     async def record(self, report: MetricReport, timeout: float) -> None:
         """Store one report, or raise `MicroosError`. This is idempotent."""
         data = await self.bucket.get(DIRECTORY, timeout=timeout)
-        directory = await self.assign(_decode_directory(data) if data else {}, [report], timeout)
+        directory = await self.assign(_directory_from(data), [report], timeout)
         await self.write(instances_by_reporter(directory)[report.reporter], [report], timeout)
 
     async def assign(
@@ -241,51 +277,48 @@ class MetricLedger:
     ) -> InstanceDirectory:
         """Give an instance to each reporter that lacks one, and return the new directory."""
         instances = instances_by_reporter(directory)
-        if new := [each for each in reports if each.is_final or each.reporter not in instances]:
+        changes = [each for each in reports if each.is_final or each.reporter not in instances]
+        if not changes:
+            return directory
 
-            def change(data: bytes) -> bytes:
-                return encode_in_order(self._admit(_decode_directory(data) if data else {}, new))
+        def change(data: bytes) -> bytes:
+            return encode_in_order(self._admit(_directory_from(data), changes))
 
-            # The directory outlives any TTL while its processes run, so `_admit` prunes it instead.
-            data = await self.bucket.update(DIRECTORY, change, initial=b"", timeout=timeout)
-            directory = _decode_directory(data)
-        return directory
+        # The directory outlives any TTL while its processes run, so `_admit` prunes it instead.
+        data = await self.bucket.update(DIRECTORY, change, initial=b"", timeout=timeout)
+        return _decode_directory(data)
 
     def _admit(
         self, directory: InstanceDirectory, reports: Sequence[MetricReport]
     ) -> InstanceDirectory:
-        now, instances = self._clock.wall(), instances_by_reporter(directory)
+        """Return the directory with the reporters added or marked as exited, and pruned."""
+        now = self._clock.wall()
         members = {member.node_id: member for member in self._kernel.members.all()}
         is_running = partial(_is_running, members=members, now=now)
+        # Look again in this version of the directory, because another node may have admitted the
+        # process since our caller read it. A second instance would count everything twice.
+        instances = instances_by_reporter(directory)
         for report in reports:
-            instance, number, group = instances.get(report.reporter), 0, report.group
-            if not report.services and f"{group}/0" not in directory:
-                # Jobs that are named after their pod would otherwise add a group with every run.
-                busy = {
-                    group_of(name) for name, held in directory.items() if any(map(is_running, held))
-                }
-                if len({*map(group_of, directory)} - busy) >= IDLE_GROUPS_MAX:
-                    group = OVERFLOW
-            while instance is None:
-                processes = directory.get(name := f"{group}/{number}", [])
-                if not any(
-                    each.node_id != report.node_id and is_running(each) for each in processes
-                ):
-                    service = "".join(report.services[:1])
-                    process = InstanceProcess(report.node_id, report.boot, service, now)
-                    directory[instance := name] = [*_remembered(processes), process]
-                number += 1
+            instance = instances.get(report.reporter)
+            if instance is None:
+                instance = _lowest_free_instance(directory, report, is_running)
+                process = InstanceProcess(report.node_id, report.boot, report.service, since=now)
+                directory[instance] = [*_remembered(directory.get(instance, [])), process]
             if report.is_final:
                 directory[instance] = [
                     replace(each, has_exited=True) if each.reporter == report.reporter else each
                     for each in directory[instance]
                 ]
-        in_use = {
-            group_of(instance)
-            for instance, processes in directory.items()
-            if instance in self.latest.counts
-            or any(is_running(each) or now < each.since + TTL for each in processes)
-        }
+        return self._without_expired_groups(directory, is_running, now)
+
+    def _without_expired_groups(
+        self, directory: InstanceDirectory, is_running: _ProcessTest, now: float
+    ) -> InstanceDirectory:
+        in_use = set()
+        for instance, processes in directory.items():
+            is_recent = any(is_running(each) or now < each.since + TTL for each in processes)
+            if is_recent or instance in self.latest.counts:
+                in_use.add(group_of(instance))
         return {
             instance: processes
             for instance, processes in directory.items()
@@ -297,59 +330,48 @@ class MetricLedger:
     ) -> InstanceTotals:
         """Add reports to an instance's totals, renew their TTL, and return the stored record."""
         stored = [(each, downscale(cumulative(each.metrics), STORED_FACTOR)) for each in reports]
-        names, results = current_callees(self._kernel.members.all(), self._clock.now()), []
+        callees = current_callees(self._kernel.members.all(), self._clock.now())
         codec = self._codecs.get(instance) or _TotalsCodec()
+        counts = InstanceTotals()
 
         def change(data: bytes) -> bytes:
+            # This runs again after a conflict, so `counts` ends up as the version that was stored.
+            nonlocal counts
             counts = codec.decode(data) if data else InstanceTotals()
             for report, metrics in stored:
                 counts = counts.with_report(report.reporter, metrics)
-                if report.is_final and report.reporter not in counts.closed:
-                    closed = (*counts.closed[-PROCESSES_MAX:], report.reporter)
-                    counts = replace(counts.without_entry(report.reporter), closed=closed)
+                # Without a final report, the process may only be partitioned and keeps its entry.
+                if report.is_final:
+                    counts = counts.with_exit(report.reporter)
             while len(counts.entries) > ENTRIES_MAX:
-                counts = counts.without_entry(next(iter(counts.entries)))
-            results.append(replace(counts.without_callees(names), written=self._clock.wall()))
-            return self._encode_within_limit(results[-1], codec)
+                stalest = next(iter(counts.entries))
+                counts = counts.without_entry(stalest)
+            counts = replace(counts.without_callees(callees), written=self._clock.wall())
+            return self._encode_within_limit(counts, codec)
 
         await self.bucket.update(instance, change, initial=b"", ttl=TTL, timeout=timeout)
-        return results[-1]
+        return counts
 
     def _encode_within_limit(self, counts: InstanceTotals, codec: _TotalsCodec) -> bytes:
         """Encode a record, dropping the largest metrics if it doesn't fit in a value."""
-        while len(data := codec.encode(counts)) > limits.KV_VALUE_MAX - limits.KIB:
-            parts = [counts.exited, *counts.entries.values()]
-            sizes = [(len(encode_in_order(v)) + len(k), k) for p in parts for k, v in p.items()]
-            excess, dropped = len(data) - limits.KV_VALUE_MAX + limits.KIB, set()
-            for size, key in sorted(sizes, reverse=True):
-                if excess > 0:
-                    excess -= size
-                    dropped.add(key)
+        while True:
+            data = codec.encode(counts)
+            excess = len(data) - (limits.KV_VALUE_MAX - limits.KIB)
+            if excess <= 0:
+                return data
+            dropped = _largest_metrics(counts, excess)
             self._kernel.runtime.counters["metrics.too_large"] += len(dropped)
-            exited, *entries = ({k: v for k, v in p.items() if k not in dropped} for p in parts)
-            counts = replace(
-                counts, exited=exited, entries=dict(zip(counts.entries, entries, strict=True))
-            )
-        return data
+            counts = counts.without_metrics(dropped)
 
     async def store(
         self, snapshot: LedgerSnapshot, reports: Sequence[MetricReport], timeout: float
     ) -> bool:
         """Store the changes since `snapshot`, update it, and return whether all writes worked."""
         snapshot.directory = await self.assign(snapshot.directory, reports, timeout)
-        instances, due = instances_by_reporter(snapshot.directory), dict[str, list[MetricReport]]()
-        groups, now = {group_of(instances[each.reporter]) for each in reports}, self._clock.wall()
-        for instance, counts in snapshot.counts.items():
-            if group_of(instance) in groups and now > counts.written + TTL / 7:
-                due[instance] = []
-        for report in reports:
-            counts = snapshot.counts.get(instance := instances[report.reporter], InstanceTotals())
-            metrics = downscale(cumulative(report.metrics), STORED_FACTOR)
-            if counts.with_report(report.reporter, metrics) is not counts:
-                due.setdefault(instance, []).append(replace(report, metrics=metrics))
+        due = self._due_writes(snapshot, reports)
 
         async def write(instance: str) -> None:
-            with suppress(MicroosError):
+            with suppress(MicroosError):  # A failed write remains in `due`.
                 snapshot.counts[instance] = await self.write(instance, due[instance], timeout)
                 del due[instance]
 
@@ -358,6 +380,66 @@ class MetricLedger:
                 nursery.start_soon(write, instance)
                 await trio.lowlevel.checkpoint()
         return not due
+
+    def _due_writes(
+        self, snapshot: LedgerSnapshot, reports: Sequence[MetricReport]
+    ) -> dict[str, list[MetricReport]]:
+        """Return the instances to write, each with the reports that have new values for it."""
+        instances = instances_by_reporter(snapshot.directory)
+        due: dict[str, list[MetricReport]] = {}
+        # While a group runs, even its vacant instances are rewritten daily, to renew their TTL.
+        running_groups = {group_of(instances[report.reporter]) for report in reports}
+        now = self._clock.wall()
+        for instance, counts in snapshot.counts.items():
+            if group_of(instance) in running_groups and now > counts.written + TTL / 7:
+                due[instance] = []
+        for report in reports:
+            instance = instances[report.reporter]
+            counts = snapshot.counts.get(instance, InstanceTotals())
+            metrics = downscale(cumulative(report.metrics), STORED_FACTOR)
+            if counts.with_report(report.reporter, metrics) is not counts:
+                due.setdefault(instance, []).append(replace(report, metrics=metrics))
+        return due
+
+
+def _lowest_free_instance(
+    directory: InstanceDirectory, report: MetricReport, is_running: _ProcessTest
+) -> str:
+    """Return the first instance in the reporter's group on which no other node is running."""
+    group = report.group
+    # Jobs that are named after their pod would otherwise add a group with every run.
+    is_new_name = not report.services and f"{group}/0" not in directory
+    if is_new_name and len(_idle_groups(directory, is_running)) >= IDLE_GROUPS_MAX:
+        group = OVERFLOW
+    number = 0
+    while True:
+        instance = f"{group}/{number}"
+        others = [each for each in directory.get(instance, []) if each.node_id != report.node_id]
+        if not any(map(is_running, others)):
+            return instance
+        number += 1
+
+
+def _idle_groups(directory: InstanceDirectory, is_running: _ProcessTest) -> set[str]:
+    idle = {group_of(instance) for instance in directory}
+    for instance, processes in directory.items():
+        if any(map(is_running, processes)):
+            idle.discard(group_of(instance))
+    return idle
+
+
+def _largest_metrics(counts: InstanceTotals, excess: int) -> set[str]:
+    """Return the keys of the largest metrics, which together take at least `excess` bytes."""
+    sizes = []
+    for part in (counts.exited, *counts.entries.values()):
+        sizes += [(len(encode_in_order(metric)) + len(key), key) for key, metric in part.items()]
+    keys = set()
+    for size, key in sorted(sizes, reverse=True):
+        keys.add(key)
+        excess -= size
+        if excess <= 0:
+            break
+    return keys
 
 
 def _remembered(processes: Sequence[InstanceProcess]) -> list[InstanceProcess]:

@@ -26,6 +26,7 @@ from microos.metrics._addition import SeriesTotal
 from microos.metrics._process import prometheus_client_counts
 from microos.metrics._reporter import MetricReporter
 from microos.metrics._reports import (
+    ClusterReport,
     MetricRequest,
     SeriesValue,
     upscale,
@@ -172,10 +173,11 @@ class Metrics(Handle):
         if self._reporter.reports_process:
             metrics += list(process_registry.by_name.values())
             if "prometheus_client" in sys.modules:
-                values += (
-                    v for each in prometheus_client_counts().values() for v in each.series.values()
-                )
-        values += (s.value for m in metrics if m.kind != "gauge" for s in m.collect().samples)
+                for foreign in prometheus_client_counts().values():
+                    values += foreign.series.values()
+        for metric in metrics:
+            if metric.kind != "gauge":
+                values += [sample.value for sample in metric.collect().samples]
         counts = (each.count if isinstance(each, Distribution) else each for each in values)
         return [count for count in counts if count > 0]
 
@@ -184,18 +186,19 @@ class Metrics(Handle):
             await self._clock.sleep_until(next_second(self._clock.now()) + CHECKPOINT_INTERVAL - 1)
             try:
                 activity = self._activity()
-                if activity != self._checkpointed and await self._reporter.checkpoint(
-                    is_final=False
-                ):
+                if activity == self._checkpointed:
+                    continue
+                if await self._reporter.checkpoint(is_final=False):
                     self._checkpointed = activity
             except Exception as error:
                 self._kernel.telemetry.internal_error("metrics", error)
 
     async def _store_final_counts(self) -> None:
         kernel = self._kernel
-        # An idle node that never reported holds no instance, and the last node has no ring left.
-        if not (kernel.members.staying() and (self._reporter.has_reported or self._activity())):
-            return
+        if not kernel.members.staying():
+            return  # The last node has no ring left to store them in.
+        if not self._reporter.has_reported and not self._activity():
+            return  # An idle node that never reported holds no instance.
         deadline = self._clock.now() + FINAL_TIMEOUT
         with kernel.quorum_check.until_cluster_gone(), self._clock.timeout_at(deadline):
             if await self._reporter.checkpoint(is_final=True):
@@ -228,24 +231,11 @@ class Metrics(Handle):
         """
         name = name.removesuffix("_total")
         report = await self._reporter.gather(MetricRequest("query", name), timeout)
-        known = [each for instance in report.instances for each in instance.metrics.values()]
-        kinds = {each.kind for each in known}
-        if len(kinds) > 1:
-            raise ValueError(f"metric {name!r} has conflicting types: {', '.join(sorted(kinds))}")
-        if not known:
-            raise ValueError(
-                f"metric {name!r} was not found on any node; use node.metrics.collect() to list "
-                "the available metrics"
-            )
-        valid = {label for each in known for _, pairs in each.series for label, _ in pairs}
-        if any(each.series for each in known) and (unknown := labels.keys() - valid):
-            raise ValueError(
-                f"unknown labels {sorted(unknown)} for metric {name!r}; valid labels are "
-                f"{sorted(valid)}"
-            )
+        _check_query(name, labels, report)
         total = SeriesTotal()
         for key, value in report.series():
-            if labels.items() <= dict(key[1]).items():
+            _, pairs = key
+            if labels.items() <= dict(pairs).items():
                 total.add(key, value)
         return ClusterMetric(name, total.value, total.distribution, report.missing)
 
@@ -264,55 +254,81 @@ class Metrics(Handle):
         endpoints: dict[str, EndpointCalls] = {}
         for (_, pairs), value in report.series():
             labels = dict(pairs)
-            endpoint, outcome = labels.get("endpoint", ""), labels.get("outcome", "")
-            if (
-                service_of(endpoint) == service
-                and outcome != CANCELLED
-                and isinstance(value, Distribution)
-            ):
-                found = endpoints.setdefault(endpoint, EndpointCalls())
-                _distribution_for_outcome(found, outcome, labels.get("error", "")).merge(
-                    upscale(value)
-                )
+            endpoint = labels.get("endpoint", "")
+            outcome = labels.get("outcome", "")
+            is_counted = service_of(endpoint) == service and outcome != CANCELLED
+            if is_counted and isinstance(value, Distribution):
+                calls = endpoints.setdefault(endpoint, EndpointCalls())
+                distribution = _distribution_for_outcome(calls, outcome, labels.get("error", ""))
+                distribution.merge(upscale(value))
         return ServiceCalls(dict(sorted(endpoints.items())), report.missing)
 
     def _node_metrics(self) -> Iterator[MetricFamily]:
         """Yield the node's statistics as metrics."""
-        found = self._kernel.statistics()
+        statistics = self._kernel.statistics()
         for name, help, value in (
-            ("ready", "1 if the node is ready, else 0.", found.ready),
-            ("leader", "1 if the node leads the Raft group, else 0.", found.leader == found.name),
-            ("raft_term", "Current Raft term.", found.raft_term),
-            ("raft_applied_index", "Last applied Raft log index.", found.raft_applied_index),
+            ("ready", "1 if the node is ready, else 0.", statistics.ready),
+            (
+                "leader",
+                "1 if the node leads the Raft group, else 0.",
+                statistics.leader == statistics.name,
+            ),
+            ("raft_term", "Current Raft term.", statistics.raft_term),
+            ("raft_applied_index", "Last applied Raft log index.", statistics.raft_applied_index),
             (
                 "voters_may_fail",
                 "Number of voter failures the cluster can tolerate.",
-                found.voters_may_fail,
+                statistics.voters_may_fail,
             ),
-            ("sessions", "Number of open sessions in the cluster.", found.sessions),
-            ("health_score", "0 if the node's timing is reliable.", found.health_score),
+            ("sessions", "Number of open sessions in the cluster.", statistics.sessions),
+            ("health_score", "0 if the node's timing is reliable.", statistics.health_score),
         ):
             yield _gauge(name, help, [Sample((), float(value))])
         states = ("alive", "suspect", "dead", "left")
         yield _gauge(
             "members",
             "Cluster members by state, as seen by this node.",
-            [Sample((state,), float(getattr(found, f"members_{state}"))) for state in states],
+            [Sample((state,), float(getattr(statistics, f"members_{state}"))) for state in states],
             "state",
         )
         yield _gauge(
             "queue_length",
             "Number of queued items.",
-            [Sample((queue.name,), float(queue.size)) for queue in found.queues],
+            [Sample((queue.name,), float(queue.size)) for queue in statistics.queues],
             "queue",
         )
         yield _counter(
             "queue_drops",
             "Items dropped or rejected because a queue was full.",
-            ((queue.name, queue.drops) for queue in found.queues),
+            ((queue.name, queue.drops) for queue in statistics.queues),
             "queue",
         )
-        yield _counter("events", "Rare internal events, by name.", found.counters.items(), "event")
+        yield _counter(
+            "events", "Rare internal events, by name.", statistics.counters.items(), "event"
+        )
+
+
+def _check_query(name: str, labels: dict[str, str], report: ClusterReport) -> None:
+    """Raise `ValueError` if the sum would be meaningless, or 0 only because of a typo."""
+    metrics = [metric for instance in report.instances for metric in instance.metrics.values()]
+    if not metrics:
+        raise ValueError(
+            f"metric {name!r} was not found on any node; use node.metrics.collect() to list "
+            "the available metrics"
+        )
+    kinds = {metric.kind for metric in metrics}
+    if len(kinds) > 1:
+        raise ValueError(f"metric {name!r} has conflicting types: {', '.join(sorted(kinds))}")
+    if not any(metric.series for metric in metrics):
+        return  # Only series carry label names.
+    valid: set[str] = set()
+    for (_, pairs), _value in report.series():
+        valid.update(label for label, _ in pairs)
+    if unknown := labels.keys() - valid:
+        raise ValueError(
+            f"unknown labels {sorted(unknown)} for metric {name!r}; valid labels are "
+            f"{sorted(valid)}"
+        )
 
 
 def _distribution_for_outcome(calls: EndpointCalls, outcome: str, error: str) -> Distribution:

@@ -139,18 +139,21 @@ class OtlpExporter(PeriodicExporter):
 
 
 def _histogram_point(
-    attributes: dict[str, str], start: int, now: int, found: Distribution
+    attributes: dict[str, str], start: int, now: int, distribution: Distribution
 ) -> otel.ExponentialHistogramDataPoint:
-    first, last = min(found.buckets, default=0), max(found.buckets, default=-1)
+    first = min(distribution.buckets, default=0)
+    last = max(distribution.buckets, default=-1)
     return otel.ExponentialHistogramDataPoint(
         attributes,
         start,
         now,
-        count=found.count,
-        sum=found.sum,
-        scale=found.factor.bit_length() - 1,
-        zero_count=found.not_positive,
-        positive=otel.Buckets(first, [found.buckets.get(i, 0) for i in range(first, last + 1)]),
+        count=distribution.count,
+        sum=distribution.sum,
+        scale=distribution.factor.bit_length() - 1,
+        zero_count=distribution.not_positive,
+        positive=otel.Buckets(
+            first, [distribution.buckets.get(i, 0) for i in range(first, last + 1)]
+        ),
         negative=otel.Buckets(0, []),
         flags=0,
         min=_NOT_RECORDED,

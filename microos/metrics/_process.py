@@ -62,7 +62,9 @@ class ProcessShare:
         self._limiter = trio.CapacityLimiter(1)
 
     def take_over(self, kernel: Kernel) -> None:
-        self.kernel, self._baseline = ref(kernel), dict(self._reported)
+        """Make another node the reporter, which leaves out what has been reported so far."""
+        self.kernel = ref(kernel)
+        self._baseline = dict(self._reported)
         self._limiter = trio.CapacityLimiter(1)
 
     def counts(self, select: Callable[[MetricSets], MetricSets]) -> MetricSets:
@@ -71,16 +73,15 @@ class ProcessShare:
             *registry.collect(has_sources=False),
             *map(with_process_labels, process_metrics.collect()),
         ]
-        found = select(merge_by_name(from_families(families), prometheus_client_counts()))
-        self._reported |= {key: each for key, each in found.items() if each.is_cumulative}
-        return subtract_metrics(found, self._baseline)
+        metrics = select(merge_by_name(from_families(families), prometheus_client_counts()))
+        self._reported |= {key: each for key, each in metrics.items() if each.is_cumulative}
+        return subtract_metrics(metrics, self._baseline)
 
     async def callbacks(self, timeout: float) -> MetricSets:
         """Return the metrics that application code computes, which may block or fail."""
         sources = [each for each in process_registry.sources if each is not process_metrics.collect]
-        readers = [partial(_read_source, each) for each in sources] + _collector_readers(
-            counts=False
-        )
+        readers: list[Callable[[], MetricSets]] = [partial(_read_source, each) for each in sources]
+        readers += _collector_readers(counts=False)
         if not readers:
             return {}
         with trio.move_on_after(timeout):
@@ -111,10 +112,12 @@ def claim_share(kernel: Kernel, first: Kernel) -> ProcessShare | None:
     """
     with _lock:
         key = os.getpid(), kernel.local.cluster_id
-        share = _shares[key] = _shares.pop(key) if key in _shares else ProcessShare()
+        share = _shares.pop(key) if key in _shares else ProcessShare()
+        _shares[key] = share  # Reinserting it makes the least recently used share the first.
         if len(_shares) > CLUSTERS_MAX:
             del _shares[next(iter(_shares))]
-        if (reporter := share.kernel()) is None or reporter.log.is_closed:
+        reporter = share.kernel()
+        if reporter is None or reporter.log.is_closed:
             share.take_over(first)
         return share if share.kernel() is kernel else None
 
@@ -169,15 +172,14 @@ def _read_collector(collector: Any, *, is_cumulative: bool) -> MetricSets:
 
 def _convert(families: Iterable[Any], *, is_cumulative: bool) -> Iterator[SeriesSet]:
     for family in families:
-        name = family.name + "_info" * (family.type == "info")
-        series: dict[Any, Any] = {
-            series_key(
-                each.name.removeprefix(name), (process_registry.labels | each.labels).items()
-            ): (float(each.value))
-            for each in family.samples
+        name = f"{family.name}_info" if family.type == "info" else family.name
+        series: dict[Any, Any] = {}
+        for sample in family.samples:
             # A creation time would announce a reset whenever a worker is recycled.
-            if each.name.startswith(name) and each.name != f"{name}_created"
-        }
+            if sample.name.startswith(name) and sample.name != f"{name}_created":
+                labels = process_registry.labels | sample.labels
+                key = series_key(sample.name.removeprefix(name), labels.items())
+                series[key] = float(sample.value)
         kind: Any = _KINDS.get(family.type, "untyped")
         yield SeriesSet(name, kind, family.documentation, series, is_cumulative)
 
@@ -188,13 +190,13 @@ _has_logged = False
 def _read_all(readers: list[Callable[[], MetricSets]], *, has_state: bool = True) -> MetricSets:
     """Run every reader, even if some fail. With `has_state`, report that as a metric."""
     global _has_logged
-    found: MetricSets = {}
+    metrics: MetricSets = {}
     is_up = True
     for read in readers:
         try:
             for key, each in read().items():
-                known = found.get(key)
-                found[key] = replace(each, series=known.series | each.series) if known else each
+                known = metrics.get(key)
+                metrics[key] = replace(each, series=known.series | each.series) if known else each
         except Exception:
             is_up = False
             if not _has_logged:
@@ -203,4 +205,6 @@ def _read_all(readers: list[Callable[[], MetricSets]], *, has_state: bool = True
                     "a metrics collector raised an exception, so its metrics are missing; further "
                     "failures only set microos_collector_up to 0"
                 )
-    return found | collector_states({"application": is_up}) if has_state else found
+    if has_state:
+        metrics |= collector_states({"application": is_up})
+    return metrics

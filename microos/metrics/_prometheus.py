@@ -20,7 +20,14 @@ from typing import Any
 
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import MetricFamily
-from microos.metrics._reports import ClusterReport, MetricSets, SeriesKey, SeriesSet, series_key
+from microos.metrics._reports import (
+    ClusterReport,
+    MetricSets,
+    SeriesKey,
+    SeriesSet,
+    SeriesValue,
+    series_key,
+)
 
 PLAIN = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -48,7 +55,8 @@ def render_metrics(
         foreign: The metrics of another library. Those whose names are in `families` are omitted.
         labels: Added to every series.
     """
-    is_open, names = content_type == OPENMETRICS, {family.name for family in families}
+    is_open = content_type == OPENMETRICS
+    names = {family.name for family in families}
     lines: list[str] = []
     for family in families:
         suffix = "_total" if family.kind == "counter" else ""
@@ -57,56 +65,77 @@ def render_metrics(
             for values, value in family.samples
         }
         kind: Any = family.kind
-        each = SeriesSet(family.name, kind, family.help, series, False, family.powers)
+        each = SeriesSet(
+            family.name, kind, family.help, series, is_cumulative=False, powers=family.powers
+        )
         lines += [*_header(each, is_open=is_open), *_samples(each, labels, {})]
     for each in (foreign or {}).values():
         if each.name not in names:
             lines += [*_header(each, is_open=is_open), *_samples(each, labels, {})]
-    return "\n".join([*lines, *(["# EOF"] if is_open else []), ""])
+    if is_open:
+        lines.append("# EOF")
+    return "\n".join([*lines, ""])
 
 
 def render_cluster(report: ClusterReport) -> str:
     """Render the metrics of every instance, and those of the cluster, in the plain format."""
-    up, info = {}, {}
-    for each in report.instances:
-        if each.node:
-            labels = (("instance", each.instance), ("service", each.service))
-            up[series_key("", labels)] = float(each.is_up)
-            if each.is_up:
-                details = (("node", each.node), ("services", ",".join(each.services)))
-                info[series_key("", labels + details)] = 1.0
-    parts: list[tuple[SeriesSet, Labels]] = [
-        (SeriesSet(f"microos_instance_{name}", "gauge", help, {**series}, False), ())
-        for name, help, series in (
-            ("up", "1 if the process responded to this scrape, else 0.", up),
-            ("info", "The node that currently holds each instance.", info),
-        )
-    ]
-    # With an `instance` label, every target of a job writes these to the same series.
-    parts += [(each, (("instance", "cluster"),)) for each in report.cluster.values()]
-    reserved = {each.name for each, _ in parts} - {"microos_collector_up"}
-    for instance in report.instances:
-        labels = (("instance", instance.instance), ("service", instance.service))
-        own = instance.metrics.values()
-        parts += [(m, labels) for m in own if _valid_name(m.name) not in reserved]
+    # The format requires the samples of a metric to be adjacent, whichever instance they are from.
     by_name: dict[str, list[tuple[SeriesSet, Labels]]] = {}
-    for part in parts:
-        by_name.setdefault(_family_name(part[0], is_open=False), []).append(part)
+    for metric, target in _metrics_with_targets(report):
+        by_name.setdefault(_family_name(metric, is_open=False), []).append((metric, target))
     lines: list[str] = []
-    for name, same in sorted(by_name.items()):
-        first = same[0][0]
+    for name, parts in sorted(by_name.items()):
+        first, _ = parts[0]
+        has_mixed_kinds = any(metric.kind != first.kind for metric, _ in parts)
+        is_shadowed = first.kind in _COMPOSITE and any(
+            name + suffix in by_name for suffix in ("_bucket", "_count", "_sum")
+        )
         # Prometheus only stores samples, so a metric whose type is ambiguous does without one.
-        is_shadowed = any(name + suffix in by_name for suffix in ("_bucket", "_count", "_sum"))
-        if len({m.kind for m, _ in same}) == 1 and not (is_shadowed and first.kind in _COMPOSITE):
+        if not has_mixed_kinds and not is_shadowed:
             lines += _header(first, is_open=False)
-        rendered: dict[tuple[str, ...], dict[SeriesKey, str]] = {}
-        for metric, target in same:
-            lines += _samples(metric, target, rendered.setdefault(tuple(dict(target)), {}))
+        caches: dict[tuple[str, ...], dict[SeriesKey, str]] = {}
+        for metric, target in parts:
+            label_names = tuple(label for label, _ in target)
+            lines += _samples(metric, target, caches.setdefault(label_names, {}))
     return "\n".join([*lines, ""])
 
 
+def _metrics_with_targets(report: ClusterReport) -> list[tuple[SeriesSet, Labels]]:
+    """Return each metric in a report, with the labels that identify where it comes from."""
+    parts: list[tuple[SeriesSet, Labels]] = [(each, ()) for each in _instance_states(report)]
+    # With an `instance` label, every target of a job writes these to the same series.
+    parts += [(each, (("instance", "cluster"),)) for each in report.cluster.values()]
+    # An instance must not forge the cluster's metrics, but it does have collectors of its own.
+    reserved = {metric.name for metric, _ in parts} - {"microos_collector_up"}
+    for instance in report.instances:
+        target = (("instance", instance.instance), ("service", instance.service))
+        metrics = instance.metrics.values()
+        parts += [(each, target) for each in metrics if _valid_name(each.name) not in reserved]
+    return parts
+
+
+def _instance_states(report: ClusterReport) -> Iterator[SeriesSet]:
+    """Yield the metrics that say which node holds each instance, and whether it responded."""
+    up: dict[SeriesKey, SeriesValue] = {}
+    info: dict[SeriesKey, SeriesValue] = {}
+    for each in report.instances:
+        if not each.node:
+            continue
+        labels = (("instance", each.instance), ("service", each.service))
+        up[series_key("", labels)] = float(each.is_up)
+        if each.is_up:
+            details = (("node", each.node), ("services", ",".join(each.services)))
+            info[series_key("", labels + details)] = 1.0
+    help = "1 if the process responded to this scrape, else 0."
+    yield SeriesSet("microos_instance_up", "gauge", help, up, is_cumulative=False)
+    help = "The node that currently holds each instance."
+    yield SeriesSet("microos_instance_info", "gauge", help, info, is_cumulative=False)
+
+
 def _family_name(metric: SeriesSet, *, is_open: bool) -> str:
-    return _valid_name(metric.name + "_total" * (metric.kind == "counter" and not is_open))
+    if metric.kind == "counter" and not is_open:
+        return _valid_name(f"{metric.name}_total")
+    return _valid_name(metric.name)
 
 
 def _header(metric: SeriesSet, *, is_open: bool) -> Iterator[str]:
@@ -127,14 +156,19 @@ def _samples(metric: SeriesSet, target: Labels, rendered: dict[SeriesKey, str]) 
     added = _join_labels((name, text) for name, text in target if text)
     powers = range(max(metric.powers[0], -POWER_MAX), min(metric.powers[1], POWER_MAX) + 1)
     for key, value in metric.series.items():
-        if (own := rendered.get(key)) is None:
+        own = rendered.get(key)
+        if own is None:
             own = rendered[key] = _own_labels(key, reserved)
-        labels = f"{own},{added}" if own and added else own or added
-        name = _valid_name(metric.name + key[0])
+        separator = "," if own and added else ""
+        labels = own + separator + added
+        suffix, _ = key
+        name = _valid_name(metric.name + suffix)
         if isinstance(value, Distribution):
             yield _histogram_lines(name, labels, value, powers)
+        elif labels:
+            yield f"{name}{{{labels}}} {_format_number(value)}"
         else:
-            yield f"{name}{labels and f'{{{labels}}}'} {_format_number(value)}"
+            yield f"{name} {_format_number(value)}"
 
 
 def _own_labels(key: SeriesKey, reserved: set[str]) -> str:
@@ -160,14 +194,16 @@ def _valid_name(name: str) -> str:
 
 
 def _histogram_lines(name: str, labels: str, distribution: Distribution, powers: range) -> str:
-    start, total = f'{name}_bucket{{{labels}{labels and ","}le="', distribution.count
+    braced = f"{{{labels}}}" if labels else ""
+    separator = "," if labels else ""
+    bucket_start = f'{name}_bucket{{{labels}{separator}le="'
+    total = distribution.count
     buckets = zip(_bounds(powers), distribution.up_to(powers), strict=True)
-    braces = labels and f"{{{labels}}}"
-    return "".join([f'{start}{bound}"}} {count}\n' for bound, count in buckets]) + (
-        f'{start}+Inf"}} {total}\n'
-        f"{name}_count{braces} {total}\n"
-        f"{name}_sum{braces} {_format_number(distribution.sum)}"
-    )
+    lines = [f'{bucket_start}{bound}"}} {count}' for bound, count in buckets]
+    lines.append(f'{bucket_start}+Inf"}} {total}')
+    lines.append(f"{name}_count{braced} {total}")
+    lines.append(f"{name}_sum{braced} {_format_number(distribution.sum)}")
+    return "\n".join(lines)
 
 
 @lru_cache(maxsize=64)

@@ -80,6 +80,20 @@ scrapes overlap, the later one could otherwise carry the earlier value, which lo
 """
 
 
+def _without_idle_links(metrics: MetricSets) -> MetricSets:
+    """Omit the zeros of link queues. There is one for each pair of nodes, and most are empty."""
+    pruned = dict(metrics)
+    for key, metric in metrics.items():
+        if metric.name.startswith("microos_queue_"):
+            series = {
+                (suffix, labels): value
+                for (suffix, labels), value in metric.series.items()
+                if value or not dict(labels)["queue"].startswith("links.")
+            }
+            pruned[key] = replace(metric, series=series)
+    return pruned
+
+
 class MetricReporter:
     """One node's part in cluster-wide metrics."""
 
@@ -92,9 +106,12 @@ class MetricReporter:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._ledger = MetricLedger(kernel, buckets.internal(BUCKET, bytes))
-        self._services = tuple(services) or (kernel.local.service,) * bool(kernel.local.service)
+        self._services = tuple(services)
+        if not services and kernel.local.service:
+            self._services = (kernel.local.service,)
         self._sequence = 0
-        self._reusable = -inf, b""
+        self._reusable_report = b""
+        self._reusable_until = -inf
         self._unrecorded_until = -inf
         self._share: ProcessShare | None = None
         self.reports_process = False
@@ -147,42 +164,46 @@ class MetricReporter:
         return self._share
 
     def _report(self, request: MetricRequest, computed: MetricSets) -> MetricReport:
-        kernel = self._kernel
-        metrics = from_families(map(with_process_labels, kernel.telemetry.metrics.collect()))
-        for key, each in metrics.items():
-            if each.name.startswith("microos_queue_"):
-                # There is a queue for each pair of nodes, and nearly all of them are empty.
-                series = {
-                    (suffix, labels): value
-                    for (suffix, labels), value in each.series.items()
-                    if value or not dict(labels)["queue"].startswith("links.")
-                }
-                metrics[key] = replace(each, series=series)
+        """Return this node's report. `computed` holds the metrics from the application's code."""
+        families = map(with_process_labels, self._kernel.telemetry.metrics.collect())
+        metrics = _without_idle_links(from_families(families))
         if share := self._process_share():
             metrics = merge_by_name(metrics, share.counts(request.select))
         metrics = request.select(merge_by_name(metrics, computed))
         if request.purpose not in ("query", "application"):
             metrics = downscale(metrics, STORED_FACTOR)
         self._sequence += 1
-        metrics = {key: replace(each, sequence=self._sequence) for key, each in metrics.items()}
-        role = "client" if kernel.settings.client else "node"
-        group = "".join(self._services[:1]) or kernel.settings.name or role
-        local = kernel.local
-        identity = local.node_id, local.boot, local.name
-        is_unrecorded = self._clock.now() < self._unrecorded_until
+        local = self._kernel.local
         return MetricReport(
-            *identity, self._services, group, metrics, has_unrecorded_scrape=is_unrecorded
+            local.node_id,
+            local.boot,
+            local.name,
+            self._services,
+            group=self._group(),
+            metrics={key: replace(each, sequence=self._sequence) for key, each in metrics.items()},
+            has_unrecorded_scrape=self._clock.now() < self._unrecorded_until,
         )
+
+    def _group(self) -> str:
+        if self._services:
+            return self._services[0]
+        role = "client" if self._kernel.settings.client else "node"
+        return self._kernel.settings.name or role
 
     async def _respond(self, call: IncomingCall) -> bytes:
         """Serve `METRICS`."""
-        request, share = decode_request(call.body), self._process_share()
-        computed = await share.callbacks((call.deadline - self._clock.now()) / 2) if share else {}
+        request = decode_request(call.body)
+        computed: MetricSets = {}
+        if share := self._process_share():
+            # A callback may hang, so keep half of the time for responding without it.
+            computed = await share.callbacks((call.deadline - self._clock.now()) / 2)
         if request.purpose != "prometheus":
             return encode_in_order(self._report(request, computed))
-        if self._clock.now() > self._reusable[0] + REUSE_TIME:
-            self._reusable = self._clock.now(), encode_in_order(self._report(request, computed))
-        return self._reusable[1]
+        now = self._clock.now()
+        if now > self._reusable_until:
+            self._reusable_report = encode_in_order(self._report(request, computed))
+            self._reusable_until = now + REUSE_TIME
+        return self._reusable_report
 
     def _attribute(self, data: bytes | Raw, client: GossipMember) -> Raw:
         """Label an untrusted client's report with its real identity, and services it may run."""
@@ -190,11 +211,11 @@ class MetricReporter:
         may_run = partial(self._kernel.members.may_announce, client.node_id)
         services = tuple(filter(may_run, report.services))
         group = "".join(services[:1]) or "client"
-        identity = client.node_id, client.boot, client.name
-        own = MetricReport(
-            *identity, services, group, without_invalid(report.metrics), report.is_final
+        metrics = without_invalid(report.metrics)
+        attributed = MetricReport(
+            client.node_id, client.boot, client.name, services, group, metrics, report.is_final
         )
-        return Raw(encode_in_order(own))
+        return Raw(encode_in_order(attributed))
 
     # Checkpoints.
 
@@ -263,6 +284,7 @@ class MetricReporter:
         gathering = MetricGathering(kernel, self._ledger, request, timeout)
         report = await gathering.run(self._query)
         if request.purpose == "prometheus":
+            # Our reports warn the other targets if Prometheus has seen more than the ledger has.
             self._unrecorded_until = (
                 -inf if gathering.is_recorded else self._clock.now() + SCRAPED_TTL
             )

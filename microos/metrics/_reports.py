@@ -98,6 +98,11 @@ class MetricReport(msgspec.Struct, frozen=True, array_like=True):
         """Identifies this run of the node."""
         return f"{self.node_id} {self.boot}"
 
+    @property
+    def service(self) -> str:
+        """The service that the node's metrics are labelled with, which is its first, if any."""
+        return self.services[0] if self.services else ""
+
 
 class InstanceMetrics(msgspec.Struct, frozen=True, array_like=True):
     """The metrics of an instance, including the counts of its former processes."""
@@ -142,20 +147,18 @@ def series_key(suffix: str, labels: Iterable[tuple[str, object]]) -> SeriesKey:
 
 def from_families(families: Iterable[MetricFamily], *, may_accumulate: bool = True) -> MetricSets:
     """Convert what a registry has collected."""
-    found = {}
+    metrics = {}
     for family in families:
         kind = family.kind if family.kind in ("counter", "gauge", "histogram") else "untyped"
         suffix = "_total" if kind == "counter" else ""
-        series: dict[SeriesKey, SeriesValue] = {
-            series_key(suffix, zip(family.label_names, labels, strict=True)): (
-                value if isinstance(value, Distribution) else float(value)
-            )
-            for labels, value in family.samples
-        }
+        series: dict[SeriesKey, SeriesValue] = {}
+        for labels, value in family.samples:
+            key = series_key(suffix, zip(family.label_names, labels, strict=True))
+            series[key] = value if isinstance(value, Distribution) else float(value)
         is_cumulative = may_accumulate and kind in ("counter", "histogram")
         each = SeriesSet(family.name, kind, family.help, series, is_cumulative, family.powers)  # type: ignore[arg-type]
-        found[each.key] = each
-    return found
+        metrics[each.key] = each
+    return metrics
 
 
 def collector_states(states: dict[str, bool]) -> MetricSets:
@@ -164,8 +167,8 @@ def collector_states(states: dict[str, bool]) -> MetricSets:
         series_key("", [("collector", name)]): float(is_up) for name, is_up in states.items()
     }
     help = "1 if this source of metrics was read, or 0 if its metrics are missing."
-    found = SeriesSet("microos_collector_up", "gauge", help, series, is_cumulative=False)
-    return {found.key: found}
+    metric = SeriesSet("microos_collector_up", "gauge", help, series, is_cumulative=False)
+    return {metric.key: metric}
 
 
 def cumulative(metrics: MetricSets) -> MetricSets:
@@ -175,23 +178,33 @@ def cumulative(metrics: MetricSets) -> MetricSets:
 
 def without_invalid(metrics: MetricSets) -> MetricSets:
     """Drop the values of an untrusted client that couldn't be added, stored or rendered."""
+    valid = {}
+    for metric in metrics.values():
+        series = {
+            key: value for key, value in metric.series.items() if _is_valid(metric, key, value)
+        }
+        valid[metric.key] = replace(metric, series=series)
+    return valid
 
-    def is_valid(each: SeriesSet, suffix: str, value: SeriesValue) -> bool:
-        if not isinstance(value, Distribution):
-            return suffix in SUFFIXES and (not each.is_cumulative or isfinite(value))
-        return (
-            (each.kind, suffix) == ("histogram", "")
-            and FACTOR % value.factor == 0
-            and value.count < 2**53
-            and all(abs(index) < 1000 * value.factor for index in value.buckets)
-        )
 
-    return {
-        each.key: replace(
-            each, series={k: v for k, v in each.series.items() if is_valid(each, k[0], v)}
-        )
-        for each in metrics.values()
-    }
+def _is_valid(metric: SeriesSet, key: SeriesKey, value: SeriesValue) -> bool:
+    suffix, _ = key
+    if isinstance(value, Distribution):
+        is_histogram = metric.kind == "histogram" and not suffix
+        return is_histogram and _is_mergeable(value)
+    # An infinite count would stay in its instance's total for good.
+    if metric.is_cumulative and not isfinite(value):
+        return False
+    return suffix in SUFFIXES
+
+
+def _is_mergeable(value: Distribution) -> bool:
+    """Return whether the buckets line up with ours, and the count and bounds fit in a float."""
+    return (
+        FACTOR % value.factor == 0
+        and value.count < 2**53
+        and all(abs(index) < 1000 * value.factor for index in value.buckets)
+    )
 
 
 def downscale(metrics: MetricSets, factor: int) -> MetricSets:
@@ -210,8 +223,10 @@ def downscale(metrics: MetricSets, factor: int) -> MetricSets:
 
 def upscale(value: Distribution, factor: int = FACTOR) -> Distribution:
     """Return a copy with `factor`, so that a merge doesn't downscale more precise histograms."""
-    if (ratio := factor // value.factor) <= 1:
+    ratio = factor // value.factor
+    if ratio <= 1:
         return value.copy()
+    # Each bucket's count goes to the middle one of the finer buckets that it covers.
     buckets = {index * ratio + ratio // 2: count for index, count in value.buckets.items()}
     return Distribution(buckets, value.factor * ratio, value.not_positive, value.sum)
 
@@ -250,13 +265,16 @@ def lost_to_reset(before: SeriesSet, after: SeriesSet) -> dict[SeriesKey, Series
         """Identify the buckets, count and sum of a classic histogram, which are reset together."""
         return tuple(pair for pair in key[1] if pair[0] != "le")
 
-    reset = {
-        child(key)
-        for key, value in after.series.items()
-        # A negative observation lowers a sum.
-        if key[0] != "_sum" and key in before.series and count(value) < count(before.series[key])
-    }
-    return {k: v for k, v in before.series.items() if reset and child(k) in reset}
+    reset = set()
+    for key, value in after.series.items():
+        suffix, _ = key
+        if suffix == "_sum":
+            continue  # A negative observation lowers a sum too.
+        if key in before.series and count(value) < count(before.series[key]):
+            reset.add(child(key))
+    if not reset:
+        return {}
+    return {key: value for key, value in before.series.items() if child(key) in reset}
 
 
 def subtract_metrics(metrics: MetricSets, baseline: MetricSets) -> MetricSets:

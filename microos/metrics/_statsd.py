@@ -67,7 +67,7 @@ class StatsdEncoder:
 
     def __init__(self, dialect: StatsdDialect, prefix: str) -> None:
         self._dialect = dialect
-        self._prefix = prefix and f"{prefix}."
+        self._prefix = f"{prefix}." if prefix else ""
         self._counters: dict[Key, float] = {}
         """The last value sent for each counter."""
         self._histograms: dict[Key, dict[int, int]] = {}
@@ -77,11 +77,13 @@ class StatsdEncoder:
 
     def mark_sent(self) -> None:
         """Mark the output of the last `lines` call as sent, so that its deltas aren't repeated."""
-        self._counters, self._histograms = self._new_counters, self._new_histograms
+        self._counters = self._new_counters
+        self._histograms = self._new_histograms
 
     def lines(self, families: Iterable[MetricFamily]) -> Iterator[str]:
         """Yield lines for all gauges, and for the counters and histograms that have changed."""
-        self._new_counters, self._new_histograms = {}, {}
+        self._new_counters = {}
+        self._new_histograms = {}
         for family in families:
             for sample in family.samples:
                 name, tags = self._name_of(family, sample.labels)
@@ -93,13 +95,15 @@ class StatsdEncoder:
                 elif family.kind == "counter":
                     yield from self._counter(key, name, tags, sample.value)
                 else:
-                    line = f"{name}:{_format_number(sample.value or 0)}|g{tags}"  # Never -0.
-                    if sample.value < 0.0 and self._dialect != "dogstatsd":
-                        # StatsD interprets a negative gauge value as a decrement, so reset the
-                        # gauge to zero first. Both lines must share a packet, because Telegraf
-                        # parses packets concurrently.
-                        line = f"{name}:0|g{tags}\n{line}"
-                    yield line
+                    yield self._gauge(name, tags, sample.value)
+
+    def _gauge(self, name: str, tags: str, value: float) -> str:
+        line = f"{name}:{_format_number(value or 0)}|g{tags}"  # Never -0.
+        if value < 0.0 and self._dialect != "dogstatsd":
+            # StatsD interprets a negative gauge value as a decrement, so reset the gauge to zero
+            # first. Both lines must share a packet, because Telegraf parses packets concurrently.
+            return f"{name}:0|g{tags}\n{line}"
+        return line
 
     def _name_of(self, family: MetricFamily, labels: tuple[str, ...]) -> tuple[str, str]:
         """Return a series' name and the tag suffix for its lines."""
@@ -114,7 +118,7 @@ class StatsdEncoder:
         if self._dialect == "telegraf":
             return ",".join([name, *(f"{label}={value}" for label, value in pairs)]), ""
         tags = ",".join(f"{label}:{value}" for label, value in pairs)
-        return name, tags and f"|#{tags}"
+        return name, f"|#{tags}" if tags else ""
 
     def _counter(self, key: Key, name: str, tags: str, value: float) -> Iterator[str]:
         if self._dialect == "telegraf":
@@ -129,7 +133,9 @@ class StatsdEncoder:
     def _histogram(
         self, key: Key, name: str, tags: str, distribution: Distribution, scale: float
     ) -> Iterator[str]:
+        """Yield a line for each bucket that has grown, with the bucket's midpoint as its value."""
         factor = min(FACTOR, distribution.factor)
+        # Both factors are powers of two, so dropping an index's low bits merges adjacent buckets.
         shift = (distribution.factor // factor).bit_length() - 1
         buckets: dict[int, int] = {}
         for index, count in distribution.buckets.items():
@@ -182,7 +188,8 @@ def _format_number(value: float, digits: int = 0) -> str:
     Args:
         digits: The number of significant digits to round to, or 0 for no rounding.
     """
-    text = f"{Decimal(f'{value:.{digits}g}' if digits else repr(value)):f}"
+    rounded = f"{value:.{digits}g}" if digits else repr(value)
+    text = f"{Decimal(rounded):f}"
     return text.rstrip("0").rstrip(".") if "." in text else text
 
 
@@ -239,7 +246,8 @@ class StatsdExporter(PeriodicExporter):
 
     def _send(self, families: list[MetricFamily]) -> None:
         """Send the gauges, and the deltas since the last export."""
-        host, port = self._address.host, self._address.port
+        host = self._address.host
+        port = self._address.port
         family, kind, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as connection:
             connection.connect(target)

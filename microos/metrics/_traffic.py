@@ -167,7 +167,8 @@ class ArchivedPoint(msgspec.Struct, array_like=True):
     """The number and start of the last batch from each recent `CallerBatches.process`."""
 
     def contains(self, sender: CallerBatches, batch: HistoryBatch) -> bool:
-        return batch.number <= self.merged.get(sender.process, (0, 0))[0]
+        last_number, _ = self.merged.get(sender.process, (0, 0))
+        return batch.number <= last_number
 
 
 decode_point: Decoder[HistoryPoint] = Decoder(HistoryPoint)
@@ -286,6 +287,18 @@ def _of_kind(kind: CallKind, points: Iterable[tuple[str, HistoryPoint]]) -> list
     ]
 
 
+def _count(sourced: list[_SourcedCalls]) -> int:
+    return sum(calls.count for *_, calls in sourced)
+
+
+def _decode_archive(reports: TrafficHistory, length: int) -> dict[int, ArchivedPoint] | None:
+    """Return the archived points by interval number, or None if no report has the archive."""
+    for node in reports.nodes.values():
+        if node.archive is not None:
+            return {start // length: decode_archived(data) for start, data in node.archive.items()}
+    return None
+
+
 class ClusterTraffic:
     """The calls that all nodes made and handled during one period.
 
@@ -302,36 +315,53 @@ class ClusterTraffic:
         self, reports: TrafficHistory, period: int, *, is_live: bool = False, live_points: int = 2
     ) -> None:
         length = period // POINTS
-        last = int((reports.time - (0.0 if is_live else SAMPLE_INTERVAL)) // length)
-        first = last - (live_points if is_live else POINTS) + 1
-        self._now, self._length = reports.time, length
+        if is_live:
+            last = int(reports.time // length)
+            first = last - live_points + 1
+        else:
+            last = int((reports.time - SAMPLE_INTERVAL) // length)
+            first = last - POINTS + 1
+        self._now = reports.time
+        self._length = length
         self._numbers = range(first, last + 1)
+        """The intervals, numbered from the Unix epoch."""
         self._started = {name: reports.time - node.uptime for name, node in reports.nodes.items()}
         self._latest = {name: decode_batches(node.latest) for name, node in reports.nodes.items()}
-        self._points: dict[str, list[HistoryPoint]] = {}
-        for name, node in reports.nodes.items():
-            points = self._points[name] = [HistoryPoint() for _ in self._numbers]
-            for begin, point in node.points:
-                if begin // length not in self._numbers:
-                    continue
-                if (known := points[begin // length - first]).calls or known.cpu:
-                    known.add(decode_point(point))
-                else:
-                    points[begin // length - first] = decode_point(point)
-        archives = (node.archive for node in reports.nodes.values() if node.archive is not None)
-        archive = next(archives, None)
-        archived = {start // length: decode_archived(p) for start, p in (archive or {}).items()}
+        self._points = {name: self._decode_points(node) for name, node in reports.nodes.items()}
+        archive = _decode_archive(reports, length)
+        archived = archive or {}
         self._calls = [
-            list(self._calls_at(number, archived.get(number, ArchivedPoint(0))))
+            list(self._calls_at(number, archived.get(number, ArchivedPoint(since=0))))
             for number in self._numbers
         ]
-        started = min(self._started.values(), default=reports.time)
+        self._seconds = self._measured_seconds(archive)
+
+    def _decode_points(self, node: NodeTraffic) -> list[HistoryPoint]:
+        """Return one point per interval, merging those that come at a finer resolution."""
+        points = [HistoryPoint() for _ in self._numbers]
+        for begin, encoded in node.points:
+            number = begin // self._length
+            if number not in self._numbers:
+                continue
+            position = number - self._numbers.start
+            if points[position].calls or points[position].cpu:
+                points[position].add(decode_point(encoded))
+            else:  # Replacing an empty point saves merging every distribution into it.
+                points[position] = decode_point(encoded)
+        return points
+
+    def _measured_seconds(self, archive: dict[int, ArchivedPoint] | None) -> list[float]:
+        """Return for how many seconds of each interval the cluster's calls are known."""
+        started = min(self._started.values(), default=self._now)
+        if archive is None:
+            # An interval that looks idle may belong to callers that have exited.
+            pairs = zip(self._seconds_after(started), self._calls, strict=True)
+            return [seconds if calls else 0.0 for seconds, calls in pairs]
         # The archive may reach back further than any running process.
-        since = [p.since for p in archived.values() if p.since + SAMPLE_INTERVAL <= started]
-        self._seconds = self._seconds_after(min([started, *since]))
-        if archive is None:  # An interval that looks idle may belong to callers that have exited.
-            pairs = zip(self._seconds, self._calls, strict=True)
-            self._seconds = [seconds if calls else 0.0 for seconds, calls in pairs]
+        earlier = [
+            each.since for each in archive.values() if each.since + SAMPLE_INTERVAL <= started
+        ]
+        return self._seconds_after(min(earlier, default=started))
 
     @property
     def starts(self) -> list[int]:
@@ -347,25 +377,28 @@ class ClusterTraffic:
 
     def _calls_at(self, number: int, archived: ArchivedPoint) -> Iterator[_SourcedCalls]:
         """Yield each call of one interval exactly once."""
-        own = {name: points[number - self._numbers.start] for name, points in self._points.items()}
-        yield from _of_kind("handler", own.items())
-        running = [(self._latest[name].caller or name, own[name]) for name in own]
-        everyone = list(archived.callers.items())
-        for sender in self._latest.values():
-            everyone += [
-                (sender.caller, batch.point)
-                for batch in sender.batches
-                if batch.start // self._length == number
-                and batch.is_timely(self._now)
-                and not archived.contains(sender, batch)
-            ]
+        position = number - self._numbers.start
+        by_node = {name: points[position] for name, points in self._points.items()}
+        yield from _of_kind("handler", by_node.items())
+
+        # There are two overlapping accounts of the other calls, so they must not be added up.
+        from_running = [
+            (self._latest[name].caller or name, point) for name, point in by_node.items()
+        ]
+        from_archive = [*archived.callers.items(), *self._unarchived(number, archived)]
         for kind in ARCHIVED_KINDS:
             # The running processes know more only if the archive is unavailable or has lost data.
-            yield from max(
-                _of_kind(kind, everyone),
-                _of_kind(kind, running),
-                key=lambda found: sum(calls.count for *_, calls in found),
-            )
+            yield from max(_of_kind(kind, from_archive), _of_kind(kind, from_running), key=_count)
+
+    def _unarchived(
+        self, number: int, archived: ArchivedPoint
+    ) -> Iterator[tuple[str, HistoryPoint]]:
+        """Yield the batches of one interval that are on their way to the archive, with callers."""
+        for sender in self._latest.values():
+            for batch in sender.batches:
+                is_due = batch.start // self._length == number and batch.is_timely(self._now)
+                if is_due and not archived.contains(sender, batch):
+                    yield sender.caller, batch.point
 
     def group_by(self, key: Callable[[str, str, str], K | None]) -> dict[K, CallSeries]:
         """Group the calls by a key, and return one series per group.
@@ -375,20 +408,21 @@ class ClusterTraffic:
                 `HistoryPoint.calls`) and returns the group key, or None to skip the call. The
                 source is the node name for handlers, and otherwise `CallerBatches.caller`.
         """
-        found: dict[K, CallSeries] = {}
-        for node, position, kind, name, calls in self._all():
-            group = key(node, kind, name)
-            if group is not None:
-                series = found.get(group)
-                if series is None:
-                    series = found[group] = CallSeries(self._seconds)
-                series.points[position].add(calls)
-        return found
+        groups: dict[K, CallSeries] = {}
+        for position, interval in enumerate(self._calls):
+            for source, kind, name, calls in interval:
+                group = key(source, kind, name)
+                if group is None:
+                    continue
+                if group not in groups:
+                    groups[group] = CallSeries(self._seconds)
+                groups[group].points[position].add(calls)
+        return groups
 
     def of_kind(self, kind: str) -> CallSeries:
         """Return a series of all calls of one kind."""
-        found = self.group_by(lambda node, other, name: kind if other == kind else None)
-        return found.get(kind, self.empty_series())
+        groups = self.group_by(lambda node, other, name: kind if other == kind else None)
+        return groups.get(kind, self.empty_series())
 
     def empty_series(self) -> CallSeries:
         """Return an empty series."""
@@ -398,11 +432,6 @@ class ClusterTraffic:
         """Return a node's CPU usage at each point, as a fraction of one core."""
         pairs = zip(self._points[node], self._seconds_after(self._started[node]), strict=True)
         return [_ratio(min(point.cpu, seconds), seconds) for point, seconds in pairs]
-
-    def _all(self) -> Iterator[tuple[str, int, str, str, CallStatistics]]:
-        for position, found in enumerate(self._calls):
-            for source, kind, name, calls in found:
-                yield source, position, kind, name, calls
 
 
 def current_callees(members: Iterable[GossipMember], now: float) -> set[str]:

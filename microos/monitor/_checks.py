@@ -110,8 +110,8 @@ class CheckRunner:
         health: dict[str, Health] = {}
         for result in self.results():
             if result.state != "unknown":
-                found = health.get(result.service, "passing")
-                health[result.service] = max(found, result.state, key=HEALTH.index)
+                worst = health.get(result.service, "passing")
+                health[result.service] = max(worst, result.state, key=HEALTH.index)
         self._kernel.members.health.set_services(health)
 
 
@@ -158,14 +158,17 @@ class _RunningCheck:
         Synchronous checks run in a thread and can't be cancelled, so this method waits for them to
         finish even after a timeout. Runs of the same check therefore never overlap.
         """
-        started, time = self._clock.now(), self._clock.wall()
-        scope, is_recorded = trio.CancelScope(), False
+        started = self._clock.now()
+        time = self._clock.wall()
+        scope = trio.CancelScope()
+        is_recorded = False
 
-        def record(found: object) -> None:
+        def record(outcome: object) -> None:
+            # The first outcome counts, so a late result doesn't overwrite the timeout.
             nonlocal is_recorded
             if not is_recorded:
                 is_recorded = True
-                self._record(found, time, self._clock.now() - started)
+                self._record(outcome, time, self._clock.now() - started)
 
         def time_out() -> None:
             record(TimeoutError(f"timed out after {self._check.timeout:g} s"))
@@ -181,34 +184,36 @@ class _RunningCheck:
         finally:
             stop_timer()
 
-    def _record(self, found: object, time: float, duration: float) -> None:
+    def _record(self, outcome: object, time: float, duration: float) -> None:
         """Update the check's state from the outcome of a run.
 
         Args:
-            found: The function's return value, or the exception that it raised.
+            outcome: The function's return value, or the exception that it raised.
             time: When the run started, as Unix time.
             duration: How long the run took, in seconds.
         """
-        check, before = self._check, self.result.state
-        if found is None or isinstance(found, str):
+        before = self.result.state
+        if outcome is None or isinstance(outcome, str):
             self._failures = 0
-            state, note = "warning" if found else "passing", safe_str(found or "")
+            state = "warning" if outcome else "passing"
+            note = safe_str(outcome or "")
         else:
-            if not isinstance(found, Exception):
-                kind = type(found).__name__
-                found = TypeError(f"a health check must return None or a string, not {kind}")
             self._failures += 1
-            note = safe_str(found) or type(found).__name__
-            state = "critical" if check.critical else "warning"
-            if self._failures < check.fail_after:
+            note = _describe_failure(outcome)
+            if self._failures < self._check.fail_after:
                 state = before
+            else:
+                state = "critical" if self._check.critical else "warning"
         self.result = msgspec.structs.replace(
             self.result, state=state, note=note[:MESSAGE_MAX], time=time, duration=duration
         )
-        if state == before:
-            return
-        self._changed()
-        name = f"{check.service}.{check.name}"
+        if state != before:
+            self._changed()
+            self._log_change(before)
+
+    def _log_change(self, before: str) -> None:
+        name = f"{self._check.service}.{self._check.name}"
+        state = self.result.state
         if state != "passing":
             log_event(
                 self._observe,
@@ -220,3 +225,9 @@ class _RunningCheck:
             )
         elif before != "unknown":
             log_event(self._observe, "info", "monitor.check_passed", check=name)
+
+
+def _describe_failure(outcome: object) -> str:
+    if isinstance(outcome, Exception):
+        return safe_str(outcome) or type(outcome).__name__
+    return safe_str(f"a health check must return None or a string, not {type(outcome).__name__}")

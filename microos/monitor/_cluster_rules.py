@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from statistics import median_low
 
 from microos._base import limits
 from microos._base.types import is_loopback_host, is_untrusted, region_of
@@ -33,43 +34,70 @@ CLOCK_SKEW_MAX = 0.5
 
 def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     own = snapshot.own
+    if own.leader:
+        return
+    advice = _voter_remedy(snapshot)
+    if any(node.advert.has_log for node in snapshot.nodes if node.state != "dead"):
+        advice += (
+            "; if a majority of the voters is permanently lost, run `microos-node recover "
+            "--data-dir DIR` on a surviving node"
+        )
+    else:
+        advice += (
+            "; if every replica of the Raft log is permanently lost, run `microos backup --stale "
+            "FILE` before you stop any other node, because the config now exists only on the "
+            "running nodes"
+        )
+    # The last death only dates the outage if the deaths alone have cost the majority.
+    down = _voters_down(snapshot)
+    is_majority_lost = 2 * len(down) >= len(own.voters)
+    yield Finding(
+        "no_leader",
+        "critical",
+        "cluster",
+        "",
+        f"{own.name} has no leader, so config changes, locks and events are unavailable: "
+        f"{own.reason}",
+        advice,
+        since=_last_death(down, snapshot) if is_majority_lost else 0.0,
+    )
+
+
+def _check_quorum_at_risk(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    own = snapshot.own
+    # One or two voters never tolerate a failure, which `_check_voter_count` reports.
+    if not own.leader or len(own.voters) <= 2 or own.voters_may_fail:
+        return
+    problem = (
+        f"one more failure among the voters {format_names(own.voters)} would make config "
+        "changes, locks and events unavailable"
+    )
+    down = _voters_down(snapshot)
+    if down:
+        problem += f", because {format_names(down)} cannot be reached"
+    advice = f"{_voter_remedy(snapshot)}, and don't stop any other voter"
+    since = _last_death(down, snapshot)
+    yield Finding("quorum_at_risk", "critical", "cluster", "", problem, advice, since)
+
+
+def _voters_down(snapshot: ClusterSnapshot) -> list[str]:
+    alive = {node.name for node in snapshot.nodes if node.state != "dead"}
+    return [name for name in snapshot.own.voters if name not in alive]
+
+
+def _last_death(names: list[str], snapshot: ClusterSnapshot) -> float:
+    return max((node.since for node in snapshot.nodes if node.name in names), default=0.0)
+
+
+def _voter_remedy(snapshot: ClusterSnapshot) -> str:
+    """Return how to bring back the voters that are down or can't write to their disks."""
+    remedies = []
+    if down := _voters_down(snapshot):
+        remedies.append(f"start {format_names(down)}")
     alive = {node.name: node for node in snapshot.nodes if node.state != "dead"}
-    down = [name for name in own.voters if name not in alive]
-    voters = [alive[name] for name in own.voters if name in alive]
-    remedies = [f"start {format_names(down)}"] if down else []
-    remedies += [_disk_remedy(node) for node in voters if not node.advert.writable]
-    advice = " and ".join(remedies) or "start the voters that are down"
-    since = max((node.since for node in snapshot.nodes if node.name in down), default=0.0)
-    if not own.leader:
-        yield Finding(
-            "no_leader",
-            "critical",
-            "cluster",
-            "",
-            f"{own.name} has no leader, so config changes, locks and events are unavailable: "
-            f"{own.reason}",
-            f"{advice}; if a majority of the voters is permanently lost, run `microos-node "
-            "recover --data-dir DIR` on a surviving node"
-            if any(node.advert.has_log for node in alive.values())
-            else (
-                f"{advice}; if every replica of the Raft log is permanently lost, run `microos "
-                "backup --stale FILE` before you stop any other node, because the config now "
-                "exists only on the running nodes"
-            ),
-            since if 2 * len(down) >= len(own.voters) else 0.0,
-        )
-    elif len(own.voters) > 2 and not own.voters_may_fail:
-        yield Finding(
-            "quorum_at_risk",
-            "critical",
-            "cluster",
-            "",
-            f"one more failure among the voters {format_names(own.voters)} would make config "
-            "changes, locks and events unavailable"
-            + (f", because {format_names(down)} cannot be reached" if down else ""),
-            f"{advice}, and don't stop any other voter",
-            since,
-        )
+    voters = [alive[name] for name in snapshot.own.voters if name in alive]
+    remedies += [_disk_remedy(voter) for voter in voters if not voter.advert.writable]
+    return " and ".join(remedies) or "start the voters that are down"
 
 
 def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -80,59 +108,49 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         for node in snapshot.nodes
     )
     for node in snapshot.nodes:
-        if node.state == "dead" and node.owns_keys:
-            yield Finding(
-                "node_down",
-                "critical",
-                "node",
-                node.name,
-                f"{node.name} is dead but still owns replicas",
+        if node.state != "dead":
+            continue
+        level: Level = "critical"
+        if node.owns_keys:
+            # An owner without an address isn't in the member list, so only its ID identifies it.
+            identifier = node.name if node.address else node.node_id
+            problem = f"{node.name} is dead but still owns replicas"
+            advice = (
                 "restart it or, if it is permanently lost, run "
-                f"`microos ring force-remove {node.name if node.address else node.node_id}`",
-                node.since,
+                f"`microos ring force-remove {identifier}`"
             )
-        elif node.state == "dead" and node.name in group:
-            yield Finding(
-                "node_down",
-                "critical",
-                "node",
-                node.name,
-                f"{node.name} is dead but is still a member of the Raft group",
-                "restart it, or wait for an observer to replace it (`raft.dead_after`)"
-                if has_observers
-                else f"restart it, or start a new node to replace it: {snapshot.join_command}",
-                node.since,
-            )
-        elif node.state == "dead" and snapshot.time - node.since < DEATH_WINDOW:
-            yield Finding(
-                "node_down",
-                "warning",
-                "node",
-                node.name,
-                f"{node.name} is dead",
-                "it stopped without leaving the cluster; check its log and its host",
-                node.since,
-            )
+        elif node.name in group:
+            problem = f"{node.name} is dead but is still a member of the Raft group"
+            if has_observers:
+                advice = "restart it, or wait for an observer to replace it (`raft.dead_after`)"
+            else:
+                advice = f"restart it, or start a new node to replace it: {snapshot.join_command}"
+        elif snapshot.time - node.since < DEATH_WINDOW:
+            level = "warning"
+            problem = f"{node.name} is dead"
+            advice = "it stopped without leaving the cluster; check its log and its host"
+        else:
+            continue
+        yield Finding("node_down", level, "node", node.name, problem, advice, node.since)
 
 
 def _check_missing_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the voters that have stopped, have been replaced, or are unknown to gossip."""
     reported = {finding.subject for finding in _check_dead_nodes(snapshot)}
     for outage in snapshot.outages:
-        if outage.kind == "node" and outage.is_overdue and outage.name not in reported:
-            name = outage.name
-            is_voter = not {name, outage.node_id}.isdisjoint(snapshot.own.voters)
-            yield Finding(
-                "node_down",
-                "critical" if is_voter else "warning",
-                "node",
-                name,
-                f"voter {name} is down" if is_voter else f"{name} is down, and has lost its vote",
-                f"restart it, or start a new node to replace it: {snapshot.join_command}"
-                if is_voter
-                else f"restart it or, if it won't return, run `microos forget node {name}`",
-                outage.since,
-            )
+        name = outage.name
+        if outage.kind != "node" or not outage.is_overdue or name in reported:
+            continue
+        level: Level
+        if name in snapshot.own.voters or outage.node_id in snapshot.own.voters:
+            level = "critical"
+            problem = f"voter {name} is down"
+            advice = f"restart it, or start a new node to replace it: {snapshot.join_command}"
+        else:
+            level = "warning"
+            problem = f"{name} is down, and has lost its vote"
+            advice = f"restart it or, if it won't return, run `microos forget node {name}`"
+        yield Finding("node_down", level, "node", name, problem, advice, outage.since)
 
 
 def _check_replication(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -160,7 +178,8 @@ def _check_replication(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_memory(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for node in snapshot.nodes:
-        if (used := node.symptoms.store_memory) > MEMORY_THRESHOLD:
+        used = node.symptoms.store_memory
+        if used > MEMORY_THRESHOLD:
             yield Finding(
                 "store_memory",
                 "warning",
@@ -172,6 +191,7 @@ def _check_memory(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_engines(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report each failing engine once, with the problem of the node that noticed it first."""
     failing: dict[tuple[str, str], list[tuple[float, str, str]]] = {}
     for node in snapshot.nodes:
         for setting, url, problem, age in node.symptoms.engines:
@@ -201,25 +221,31 @@ def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     users: dict[str, list[str]] = {}
     for node in snapshot.nodes:
         if node.usage is not None and not is_untrusted(node.node_id):
-            used = [
-                f"`{setting}` is {_engine_kind(url)}"
-                for setting, url, *_ in node.symptoms.engines
-                if setting.startswith(("event.", "kv."))
-            ]
-            if any(each.startswith("`kv.") for each in used):
-                used += [f"`kv.backends[{p!r}]` is cluster" for p in node.symptoms.embedded_buckets]
-            choice = " and ".join(sorted(set(used))) or "no backend is set"
-            users.setdefault(choice, []).append(node.name)
+            users.setdefault(_describe_backends(node), []).append(node.name)
     if len(users) > 1:
+        choices = [f"{choice} on {format_names(names)}" for choice, names in users.items()]
         yield Finding(
             "backend_mismatch",
             "critical",
             "cluster",
             "",
-            "nodes may not see each other's data, because "
-            + ", but ".join(f"{used} on {format_names(names)}" for used, names in users.items()),
+            "nodes may not see each other's data, because " + ", but ".join(choices),
             "give every member and client the same backend settings",
         )
+
+
+def _describe_backends(node: NodeSnapshot) -> str:
+    """Return a description that is the same for all nodes with equivalent backend settings."""
+    choices = {
+        f"`{setting}` is {_engine_kind(url)}"
+        for setting, url, *_ in node.symptoms.engines
+        if setting.startswith(("event.", "kv."))
+    }
+    # Exempting buckets only makes a difference if the others are stored in an engine.
+    if any(choice.startswith("`kv.") for choice in choices):
+        for pattern in node.symptoms.embedded_buckets:
+            choices.add(f"`kv.backends[{pattern!r}]` is cluster")
+    return " and ".join(sorted(choices)) or "no backend is set"
 
 
 def _engine_kind(url: str) -> str:
@@ -243,8 +269,9 @@ def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    used, quota = snapshot.durable.size, snapshot.durable.quota
-    if used > MEMORY_THRESHOLD * quota > 0:
+    used = snapshot.durable.size
+    quota = snapshot.durable.quota
+    if quota > 0 and used > MEMORY_THRESHOLD * quota:
         yield Finding(
             "durable_quota",
             "warning",
@@ -325,21 +352,29 @@ def _check_disks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_disk_latency(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     threshold = snapshot.thresholds.slow_disk
     for node in snapshot.nodes:
-        latency, pending = node.symptoms.sync_latency, node.symptoms.sync_pending
-        is_stalled = pending > max(DISK_STALL, threshold)
-        if is_stalled or latency > threshold:
-            yield Finding(
-                "slow_disk",
-                "critical" if is_stalled else "warning",
-                "node",
-                node.name,
-                f"the disk on {node.name} has stalled: a write has been running for {pending:.0f} s"
-                if is_stalled
-                else f"the disk on {node.name} is slow: an fsync takes {1000 * latency:.0f} ms",
-                "config changes, locks and events wait for the voters' disks; stop whatever "
-                "competes for this one, or move the data directory to an SSD",
-                snapshot.time - pending if is_stalled else 0.0,
-            )
+        latency = node.symptoms.sync_latency
+        pending = node.symptoms.sync_pending
+        level: Level
+        if pending > max(DISK_STALL, threshold):
+            level = "critical"
+            symptom = f"has stalled: a write has been running for {pending:.0f} s"
+            since = snapshot.time - pending
+        elif latency > threshold:
+            level = "warning"
+            symptom = f"is slow: an fsync takes {1000 * latency:.0f} ms"
+            since = 0.0
+        else:
+            continue
+        yield Finding(
+            "slow_disk",
+            level,
+            "node",
+            node.name,
+            f"the disk on {node.name} {symptom}",
+            "config changes, locks and events wait for the voters' disks; stop whatever "
+            "competes for this one, or move the data directory to an SSD",
+            since,
+        )
 
 
 def _disk_usage(node: NodeSnapshot) -> tuple[float, float]:
@@ -370,15 +405,17 @@ def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
-def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
+def _fragility_level(snapshot: ClusterSnapshot) -> Level:
     # One voter is how an application runs on one machine. Two are a mistake, because they tolerate
     # no failure either, and have twice as many.
-    level: Level = "info" if len(snapshot.own.voters) == 1 else "warning"
+    return "info" if len(snapshot.own.voters) == 1 else "warning"
+
+
+def _check_voter_count(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if snapshot.own.leader and len(snapshot.own.voters) < 3:
         yield Finding(
             "few_voters",
-            level,
+            _fragility_level(snapshot),
             "cluster",
             "",
             "a single failure would make config changes and locks unavailable: only "
@@ -386,28 +423,47 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "to survive one, run on three machines (see docs/deployment.md), or add daemons until "
             f"there are three voters: {snapshot.join_command}",
         )
-    if names := [node.name for node in voters if not node.advert.durable]:
-        # Durable buckets can end up on diskless voters after a restore, or after all nodes with a
-        # data directory have left the cluster.
-        buckets = "durable buckets, " if snapshot.durable.keys else ""
-        yield Finding(
-            "no_data_directory",
-            "critical" if buckets and snapshot.durable.requires_data_dir else level,
-            "cluster",
-            "",
-            f"these voters have no data directory: {format_names(names)}; {buckets}config, locks "
-            "and events will be lost if a majority of the voters stops",
-            "start nodes with a data directory, which will replace them as voters: "
-            f"{snapshot.join_command}",
-        )
+
+
+def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
+    diskless = [node.name for node in voters if not node.advert.durable]
+    if not diskless:
+        return
+    level = _fragility_level(snapshot)
+    at_risk = "config, locks and events"
+    # Durable buckets can end up on diskless voters after a restore, or after all nodes with a
+    # data directory have left the cluster.
+    if snapshot.durable.keys:
+        at_risk = f"durable buckets, {at_risk}"
+        if snapshot.durable.requires_data_dir:
+            level = "critical"
+    yield Finding(
+        "no_data_directory",
+        level,
+        "cluster",
+        "",
+        f"these voters have no data directory: {format_names(diskless)}; {at_risk} will be lost "
+        "if a majority of the voters stops",
+        "start nodes with a data directory, which will replace them as voters: "
+        f"{snapshot.join_command}",
+    )
+
+
+def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the region, or else the zone, that has a majority of the voters."""
+    voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
+    if len(voters) <= 2:
+        return
     # A zone defaults to the node's host. A cluster on loopback isn't meant to outlive its machine.
     zones = [node.advert.zone for node in voters if not is_loopback_host(node.advert.zone)]
     regions = [region_of(zone) for zone in zones if "/" in zone]
     if len({region_of(node.advert.zone) for node in snapshot.nodes}) == 1:
         regions = []  # A single-region cluster isn't expected to survive a regional outage.
+    command = snapshot.join_command.replace("`", "`MICROOS_RING__ZONE=OTHER ", 1)
     for kind, places in (("region", regions), ("zone", zones)):
-        for place, count in Counter(filter(None, places)).most_common(1):
-            if len(voters) > 2 and 2 * count > len(voters):
+        for place, count in Counter(places).items():
+            if place and 2 * count > len(voters):
                 yield Finding(
                     "voter_placement",
                     "warning",
@@ -416,7 +472,7 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                     f"{kind} {place} has {count} of {len(voters)} voters, so losing it would make "
                     "config changes, locks and events unavailable",
                     f"start nodes in at least three {kind}s; a single small node in the third "
-                    f"{kind} is enough: `MICROOS_RING__ZONE=OTHER {snapshot.join_command[1:]}",
+                    f"{kind} is enough: {command}",
                 )
                 return  # Spreading voters across regions also spreads them across zones.
 
@@ -436,7 +492,8 @@ def _check_other_clusters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_clocks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     clocks = {node.name: node.ahead for node in snapshot.nodes if node.usage}
-    median = sorted(clocks.values())[(len(clocks) - 1) // 2] if clocks else 0.0
+    # The local clock may be the wrong one, so the nodes are compared with their median.
+    median = median_low(clocks.values()) if clocks else 0.0
     for name, ahead in clocks.items():
         if abs(ahead - median) > CLOCK_SKEW_MAX:
             direction = "ahead of" if ahead > median else "behind"
@@ -481,7 +538,9 @@ def _check_versions(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_open_files(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for node in snapshot.nodes:
-        if node.usage and node.usage.open_files > OPEN_FILES_THRESHOLD * node.usage.files_max > 0:
+        if node.usage is None or node.usage.files_max <= 0:
+            continue
+        if node.usage.open_files > OPEN_FILES_THRESHOLD * node.usage.files_max:
             yield Finding(
                 "open_files",
                 "warning",
@@ -506,7 +565,13 @@ def _check_unknown(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
-QUORUM_RULES = (_check_leader, _check_dead_nodes, _check_missing_voters, _check_replication)
+QUORUM_RULES = (
+    _check_leader,
+    _check_quorum_at_risk,
+    _check_dead_nodes,
+    _check_missing_voters,
+    _check_replication,
+)
 NODE_RULES = (
     _check_unresponsive,
     _check_disks,
@@ -519,7 +584,9 @@ NODE_RULES = (
 RISK_RULES = (
     _check_data_loss,
     _check_durable_quota,
-    _check_voters,
+    _check_voter_count,
+    _check_diskless_voters,
+    _check_voter_placement,
     _check_other_clusters,
     _check_clocks,
     _check_versions,

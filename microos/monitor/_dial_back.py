@@ -84,7 +84,8 @@ class DialBack:
 
     async def check(self) -> None:
         """Ask for dial-backs until one from another host succeeds."""
-        own, is_reachable_locally = self._kernel.local.address, False
+        own = self._kernel.local.address
+        is_reachable_locally = False
         while not self._kernel.members.is_departing:
             peers = self._choose_peers()
             # A peer on this host bypasses the firewall and NAT, so its success proves little.
@@ -97,7 +98,9 @@ class DialBack:
 
     async def _verify(self, peers: list[Address]) -> bool:
         """Return whether one of the peers can dial this node, and report any change."""
-        kernel, readiness = self._kernel, self._kernel.readiness
+        kernel = self._kernel
+        readiness = self._kernel.readiness
+        # One peer is enough if all is well. A failure may be that peer's fault, so ask more.
         results = await self._ask(peers[:1])
         if results[0].dial_back != "ok":
             results = await self._ask(peers[:PEERS_ASKED])
@@ -118,7 +121,8 @@ class DialBack:
 
     def _choose_peers(self) -> list[Address]:
         """Return the addresses to ask, starting with those most likely to respond."""
-        kernel, local = self._kernel, self._kernel.local
+        kernel = self._kernel
+        local = self._kernel.local
         members = {
             member.address
             for member in kernel.members.all()
@@ -127,7 +131,8 @@ class DialBack:
             and not member.is_leaf
         }
         # The members' own addresses may be just as wrong as ours, so prefer the seeds.
-        seeds, missing = kernel.finder.seeds.addresses(), kernel.members.gossip.core.seeds_missing()
+        seeds = kernel.finder.seeds.addresses()
+        missing = kernel.members.gossip.core.seeds_missing()
         failing = {seed for seed, attempt in missing.items() if attempt.outcome != "ok"}
         peers = sorted({*members, *seeds} - {local.address, local.listeners[0].address})
         kernel.runtime.random("dial_back").shuffle(peers)
@@ -168,9 +173,12 @@ class DialBack:
         host or to the address in its roster entry, which members dial anyway, and all of its
         failures look alike and take equally long.
         """
-        node_id, machine_id = hello.node_id, registered_id(hello.node_id)
+        node_id = hello.node_id
+        machine_id = registered_id(hello.node_id)
         is_own = hello.address.host == source or hello.address == self._links.address_of(node_id)
-        if self._running[machine_id] >= CONCURRENT_MAX or (is_untrusted(node_id) and not is_own):
+        if is_untrusted(node_id) and not is_own:
+            return ""
+        if self._running[machine_id] >= CONCURRENT_MAX:
             return ""
         deadline = self._clock.now() + DIAL_BACK_TIMEOUT
         self._running[machine_id] += 1
@@ -182,6 +190,7 @@ class DialBack:
             if result.outcome == "ok":
                 return "ok"
             if is_untrusted(node_id):
+                # A quick failure would reveal that the port is closed rather than filtered.
                 await self._clock.sleep_until(deadline)
                 return "failed"
             self._failures[node_id] = FailedDialBack(hello, source, self._clock.now())
@@ -189,6 +198,7 @@ class DialBack:
                 del self._failures[next(iter(self._failures))]
             return result.outcome
         finally:
+            # Unlike a decrement, this also removes the entry when it reaches zero.
             self._running -= Counter([machine_id])
 
     def failures(self) -> list[FailedDialBack]:

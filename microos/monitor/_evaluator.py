@@ -84,7 +84,8 @@ TRANSIENT_TIME = 15.0
 """Seconds for which a deployment may cause `TRANSIENT_CHECKS` before polls report them."""
 
 NETWORK_CHECKS = ("network_path", "network_untested", "no_instance")
-NETWORK_TEST_INTERVAL, NETWORK_TEST_INTERVAL_MIN = 120.0, 10.0
+NETWORK_TEST_INTERVAL = 120.0
+NETWORK_TEST_INTERVAL_MIN = 10.0
 """Seconds between the tests that polls trigger: normally, and if the network is suspect."""
 
 NETWORK_TEST_WAIT_FACTOR = 3
@@ -117,14 +118,9 @@ class HealthEvaluator:
 
     async def findings(self, timeout: float, *, test_network: bool) -> list[Finding]:
         """Return the current findings. See `Monitor.findings`."""
-        asked = self._clock.now()
         # Results are shared, so they must not depend on the scopes of the first caller.
         with on_behalf_of(Actor(None, kind="exempt")):
-            # While a hung node holds up an evaluation, other polls get the previous result.
-            if test_network or not (self._lock.locked() and asked - self._ended < STALE_AGE):
-                async with self._lock:
-                    if self._started <= asked if test_network else asked - self._ended > MAX_AGE:
-                        await self._evaluate(timeout)
+            await self._refresh(timeout, must_be_fresh=test_network)
             assert self._snapshot is not None
             if test_network:
                 await self._test_network(self._snapshot, timeout)
@@ -134,6 +130,22 @@ class HealthEvaluator:
                     self._test_network_in_background
                 )
         return without_transients(self._findings, self._snapshot)
+
+    async def _refresh(self, timeout: float, *, must_be_fresh: bool) -> None:
+        """Evaluate the rules, unless another request's evaluation will do."""
+        asked_at = self._clock.now()
+        # While a hung node holds up an evaluation, other polls get the previous result.
+        is_previous_usable = not must_be_fresh and asked_at - self._ended < STALE_AGE
+        if self._lock.locked() and is_previous_usable:
+            return
+        async with self._lock:
+            # Decide only now, because an evaluation may have ended while we waited for the lock.
+            if must_be_fresh:
+                is_outdated = self._started <= asked_at
+            else:
+                is_outdated = asked_at - self._ended > MAX_AGE
+            if is_outdated:
+                await self._evaluate(timeout)
 
     async def metrics(self) -> list[MetricFamily]:
         """Return the findings as the metric `microos_health_findings`."""
@@ -151,14 +163,18 @@ class HealthEvaluator:
 
     async def _evaluate(self, timeout: float) -> None:
         await self._settle()
-        started, now = self._clock.now(), self._clock.wall()
+        started = self._clock.now()
+        now = self._clock.wall()
         recent = [each for each in self._snapshots if 0 < now - each.time < 2 * TREND_SPACING]
-        snapshot = await take_snapshot(self._node, timeout, recent[0] if recent else None)
+        earlier = recent[0] if recent else None
+        snapshot = await take_snapshot(self._node, timeout, earlier)
         if not recent or now - recent[-1].time >= TREND_SPACING:
             self._snapshots.append(snapshot)
         if started - self._ended > FINDING_TTL:
             self._findings = []
-        self._snapshot, self._started, self._ended = snapshot, started, self._clock.now()
+        self._snapshot = snapshot
+        self._started = started
+        self._ended = self._clock.now()
         self._diagnose()
 
     async def _settle(self) -> None:
@@ -173,36 +189,40 @@ class HealthEvaluator:
             await self._clock.sleep_until(self._clock.now() + SETTLE_TIME / 40)
 
     def _diagnose(self) -> None:
+        """Update the findings from the latest snapshot and the latest network test."""
         assert self._snapshot is not None
-        snapshot, network = self._snapshot, self._network_results
+        snapshot = self._snapshot
+        network = self._network_results
         if self._clock.now() - network.started < 2 * NETWORK_TEST_INTERVAL:
             reports = current_reports(network.reports, self._kernel.members.all())
             snapshot = replace(snapshot, reachability=reports, asked_to_test=network.asked)
-        known = {
+
+        # A finding keeps the time that it was first given, so that it doesn't look new every time.
+        first_found = {
             (each.check, each.subject): each.since
             for each in self._findings
             if each.check not in DATED_CHECKS
         }
-        self._findings = [
-            replace(
-                each,
-                since=known.get((each.check, each.subject), each.since or snapshot.time),
-                links=each.links or (subject_link(each.kind, each.subject),),
-            )
-            for each in diagnose(replace(snapshot, seen=self._seen))
-        ]
-        self._seen = {
-            key: at for key, at in self._seen.items() if snapshot.time - at < 2 * WINDOW_MAX
-        }
+        findings = []
+        for each in diagnose(replace(snapshot, seen=self._seen)):
+            since = first_found.get((each.check, each.subject), each.since or snapshot.time)
+            links = each.links or (subject_link(each.kind, each.subject),)
+            findings.append(replace(each, since=since, links=links))
+        self._findings = findings
+        self._remember_outages(snapshot.time)
+
+    def _remember_outages(self, now: float) -> None:
+        """Note the current outages, whose failed calls remain in the history after they end."""
+        self._seen = {key: at for key, at in self._seen.items() if now - at < 2 * WINDOW_MAX}
         for each in self._findings:
             if each.check in ROOT_CHECKS:
-                self._seen[each.check, each.subject] = snapshot.time
+                self._seen[each.check, each.subject] = now
 
     def _is_network_test_due(self, snapshot: ClusterSnapshot) -> bool:
         """Test sooner when a path may have just broken, or to notice that one was repaired."""
-        is_suspicious = _network_symptoms(snapshot) != self._network_results.symptoms or any(
-            finding.check in NETWORK_CHECKS for finding in self._findings
-        )
+        has_new_symptoms = _network_symptoms(snapshot) != self._network_results.symptoms
+        has_broken_path = any(finding.check in NETWORK_CHECKS for finding in self._findings)
+        is_suspicious = has_new_symptoms or has_broken_path
         age = self._clock.now() - self._network_results.started
         return age > (NETWORK_TEST_INTERVAL_MIN if is_suspicious else NETWORK_TEST_INTERVAL)
 
@@ -214,7 +234,8 @@ class HealthEvaluator:
             self._is_testing_network = False
 
     async def _test_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
-        started, before = self._clock.now(), self._processes()
+        started = self._clock.now()
+        before = self._processes()
         unreached = [node.name for node in snapshot.nodes if node.usage is None]
         reports: dict[str, ReachabilityReport] = {}
         with suppress(MicroosError):  # The nodes are reported as untested.
@@ -224,9 +245,9 @@ class HealthEvaluator:
         after = self._processes()
         changed = {name for name, _ in before ^ after}
         reports = without_targets(reports, changed)
-        asked = frozenset(node.name for node in snapshot.nodes if node.state != "dead") & {
-            name for name, _ in before & after
-        }
+        unchanged = {name for name, _ in before & after}
+        asked = frozenset(node.name for node in snapshot.nodes if node.state != "dead") & unchanged
+        # Tests can overlap, and a slow one must not overwrite the results of a later one.
         if started >= self._network_results.started:
             self._network_results = _NetworkResults(
                 started, reports, asked, _network_symptoms(snapshot)
@@ -269,11 +290,12 @@ def without_transients(findings: list[Finding], snapshot: ClusterSnapshot) -> li
     """
     if not snapshot.changing or any(each.check == "node_down" for each in findings):
         return list(findings)
-    return [
-        each
-        for each in findings
-        if each.check not in TRANSIENT_CHECKS
-        or each.since < snapshot.time - TRANSIENT_TIME
-        # Any client is briefly unready when the member that streams its state restarts.
-        or (each.check == "node_unresponsive" and each.subject not in snapshot.changing)
-    ]
+    return [finding for finding in findings if not _is_transient(finding, snapshot)]
+
+
+def _is_transient(finding: Finding, snapshot: ClusterSnapshot) -> bool:
+    # Any client is briefly unready when the member that streams its state restarts, but only the
+    # node that restarts has an excuse for not responding.
+    if finding.check == "node_unresponsive" and finding.subject not in snapshot.changing:
+        return False
+    return finding.check in TRANSIENT_CHECKS and finding.since >= snapshot.time - TRANSIENT_TIME

@@ -81,9 +81,11 @@ def subject_link(kind: SubjectKind, subject: str) -> FindingLink:
 def format_names(names: Iterable[str]) -> str:
     """Join names with commas, abbreviating a long list to "a, b, c, N others"."""
     names = list(names)
-    more = [f"{len(names) - LISTED_NAMES_MAX} others"] if len(names) > LISTED_NAMES_MAX else []
-    return ", ".join([*names[:LISTED_NAMES_MAX], *more])
+    listed = names[:LISTED_NAMES_MAX]
+    if len(names) > LISTED_NAMES_MAX:
+        listed.append(f"{len(names) - LISTED_NAMES_MAX} others")
+    return ", ".join(listed)
 
 
 def pluralize(number: int, what: str) -> str:
-    return f"{number} {what}{'s' * (number != 1)}"
+    return f"1 {what}" if number == 1 else f"{number} {what}s"

@@ -102,16 +102,21 @@ class HealthEndpoints:
         kernel = self._kernel
         own = kernel.readiness
         readiness = self._reports.readiness()
-        nodes = [own] if own.member in (own, None) else [own, own.member]
-        fault = next((each.fault() for each in nodes if each.fault()), "")
-        outage = next((each.outage() for each in nodes if each.outage()), "")
+        # This process may run the data directory's member as a second node, whose problems count.
+        member = own.member or own
+        fault = own.fault() or member.fault()
+        outage = own.outage() or member.outage()
         phase = kernel.members.health.phase
         runs_hooks = kernel.tasks.holds_application
-        starting = "the application is starting" if runs_hooks else ""
-        if not nodes[-1].is_ready:
+        if not member.is_ready:
             starting = "the data directory's member is starting"
+        elif runs_hooks:
+            starting = "the application is starting"
+        else:
+            starting = ""
+        unready = fault or readiness.summary or starting
         return WorkerStatus(
-            unready=fault or readiness.summary or starting,
+            unready,
             outage=fault or outage or readiness.failing,
             has_started=phase != "starting" and not runs_hooks,
             is_stopping=phase == "draining",

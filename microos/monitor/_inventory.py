@@ -26,7 +26,7 @@ from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._instance import Instance
 from microos.discovery._record import is_internal
 from microos.errors import RejectedError
-from microos.gossip.members import MemberState
+from microos.gossip.members import GossipMember, MemberState
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
 
@@ -150,25 +150,18 @@ class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> None:
-        services, voters = dict(self.services), dict(self.voters)
-        if isinstance(command, ForgetOutage):
-            (services if command.kind == "service" else voters).pop(command.key, None)
+        # Work on copies, because another thread may be iterating over the originals.
+        services = dict(self.services)
+        voters = dict(self.voters)
+        if isinstance(command, UpdateInventory):
+            _update_services(services, command)
+            _update_voters(voters, command)
+        elif command.kind == "service":
+            services.pop(command.key, None)
         else:
-            for service in command.running:
-                admit_service(services, service)
-            for name, since, last_node in command.down:
-                if name in services:
-                    services[name] = replace(services[name], down_since=since, last_node=last_node)
-            voters |= {each.node_id: each for each in command.voters}
-            for node_id, since in command.voters_down:
-                if node_id in voters:
-                    voters[node_id] = replace(voters[node_id], down_since=since)
-            for node_id in command.retired:
-                voters.pop(node_id, None)
-            oldest_first = sorted(voters.values(), key=lambda v: (not v.down_since, v.down_since))
-            for voter in oldest_first[: -limits.INVENTORY_VOTERS_MAX]:
-                del voters[voter.node_id]
-        self.services, self.voters = services, voters
+            voters.pop(command.key, None)
+        self.services = services
+        self.voters = voters
         events.append(InventoryChanged())
 
     def check(self) -> None:
@@ -176,18 +169,41 @@ class InventoryStateMachine(TypedStateMachine[Command, None, _InventoryState]):
         assert len(self.voters) <= limits.INVENTORY_VOTERS_MAX
 
 
+def _update_services(services: dict[str, ExpectedService], update: UpdateInventory) -> None:
+    for service in update.running:
+        admit_service(services, service)
+    for name, since, last_node in update.down:
+        if name in services:
+            services[name] = replace(services[name], down_since=since, last_node=last_node)
+
+
+def _update_voters(voters: dict[str, ExpectedVoter], update: UpdateInventory) -> None:
+    voters.update({voter.node_id: voter for voter in update.voters})
+    for node_id, since in update.voters_down:
+        if node_id in voters:
+            voters[node_id] = replace(voters[node_id], down_since=since)
+    for node_id in update.retired:
+        voters.pop(node_id, None)
+    # Beyond the limit, the oldest outages are evicted first, and running voters last.
+    eviction_order = sorted(voters.values(), key=lambda v: (not v.down_since, v.down_since))
+    for voter in eviction_order[: -limits.INVENTORY_VOTERS_MAX]:
+        del voters[voter.node_id]
+
+
 def admit_service(services: dict[str, ExpectedService], new: ExpectedService) -> bool:
     """Add or replace an entry if there is room, and return whether there was. Cost: O(services)."""
     if new.name not in services:
-        peers = [each for each in services.values() if new.machine in ("", each.machine)]
-        is_over_quota = bool(new.machine) and len(peers) >= limits.INVENTORY_MACHINE_SERVICES_MAX
+        # An untrusted machine may only displace its own entries, and a trusted one any entry.
+        displaceable = [each for each in services.values() if new.machine in ("", each.machine)]
+        is_over_quota = new.machine and len(displaceable) >= limits.INVENTORY_MACHINE_SERVICES_MAX
         if is_over_quota or len(services) >= limits.INVENTORY_SERVICES_MAX:
-            down = [
-                (each.down_since - each.first_seen, each.name) for each in peers if each.down_since
-            ]
+            down = [each for each in displaceable if each.down_since]
             if not down:
                 return False
-            del services[min(down)[1]]
+            shortest_lived = min(
+                down, key=lambda each: (each.down_since - each.first_seen, each.name)
+            )
+            del services[shortest_lived.name]
     services[new.name] = new
     return True
 
@@ -240,7 +256,8 @@ class Inventory:
             self.losses.pop(service, None)
         # A follower leaves an unknown name to the leader, because it may just have been forgotten.
         elif service in self._known or log.leads() or log.is_stale:
-            members, last = self._kernel.members.all(), before[0]
+            members = self._kernel.members.all()
+            last = before[0]
             is_crash = any(m.node_id == last.node and m.state is MemberState.DEAD for m in members)
             loss = ObservedLoss(self._clock.now(), last.name, machine_of(before), is_crash)
             if service in self._known or len(self.losses) < limits.INVENTORY_MACHINE_SERVICES_MAX:
@@ -248,13 +265,15 @@ class Inventory:
         self._notify()
 
     def _inventory_changed(self, event: object) -> None:
-        before, self._known = self._known, self.state_machine.services
-        for name in before.keys() - self._known.keys():
-            self.losses.pop(name, None)
+        before = self._known
+        self._known = self.state_machine.services
+        for forgotten in before.keys() - self._known.keys():
+            self.losses.pop(forgotten, None)
         for name, entry in self._known.items():
             if entry.down_since and entry != before.get(name):
-                self.losses.pop(name, None)
+                self.losses.pop(name, None)  # The log has this outage now.
             elif not entry.down_since and not self._catalog.instances(name):
+                # If we never saw an instance, `_instances_changed` won't notice that it is gone.
                 self.losses.setdefault(name, ObservedLoss(self._clock.now()))
         self._notify()
 
@@ -268,18 +287,27 @@ class Inventory:
 
     def service_outages(self) -> Iterator[Outage]:
         """Yield the expected services that have no instances, sorted by name. Thread-safe."""
-        expected, losses, now = self.state_machine.services, dict(self.losses), self._clock.now()
+        expected = self.state_machine.services
+        losses = dict(self.losses)  # The node's thread may change the original while we iterate.
+        now = self._clock.now()
         is_stale = self._kernel.log.is_stale
         for name in sorted({*expected, *losses}):
-            entry, loss = expected.get(name), losses.get(name)
             if self._catalog.instances(name):
                 continue
-            if entry is not None and entry.down_since and (not is_stale or loss is None):
-                yield Outage("service", name, entry.down_since, True, entry.last_node)
+            entry = expected.get(name)
+            loss = losses.get(name)
+            # A stale replica may still show an earlier outage than the one that we observed.
+            prefers_observation = is_stale and loss is not None
+            if entry is not None and entry.down_since and not prefers_observation:
+                yield Outage(
+                    "service", name, entry.down_since, is_overdue=True, last_node=entry.last_node
+                )
             elif loss is not None:
-                is_overdue = loss.is_crash or now >= loss.at + RESTART_GRACE
-                if entry is not None or is_stale or now < loss.at + RESTART_GRACE:
-                    yield Outage("service", name, self.to_wall(loss.at), is_overdue, loss.last_node)
+                has_lasted = now >= loss.at + RESTART_GRACE
+                if has_lasted and entry is None and not is_stale:
+                    continue  # The leader has had time to record the service, and hasn't.
+                is_overdue = loss.is_crash or has_lasted
+                yield Outage("service", name, self.to_wall(loss.at), is_overdue, loss.last_node)
 
     def voter_states(self) -> Iterator[tuple[ExpectedVoter, Literal["up", "retired"] | Outage]]:
         """Yield each expected voter with its state. Cost: O(voters × members).
@@ -288,35 +316,45 @@ class Inventory:
         has taken its place. Automatic replacement only retires a voter without a data directory,
         because one with a directory was meant to come back.
         """
-        kernel, now = self._kernel, self._clock.now()
-        views, voters = kernel.members.adverts.group(), kernel.log.configuration.voters
-        live = [m for m in kernel.members.all() if m.state <= MemberState.SUSPECT]
-        names = {m.name for m in live if not m.is_client}
-        addresses = {str(m.address) for m in live if m.node_id in voters}
-        machines = kernel.registered.members if kernel.registered is not None else {}
+        voters = self._kernel.log.configuration.voters
+        live = [each for each in self._kernel.members.all() if each.state <= MemberState.SUSPECT]
+        live_ids = {member.node_id for member in live}
+        views = self._kernel.members.adverts.group()
         for voter in self.state_machine.voters.values():
-            node_id, view = voter.node_id, views.get(voter.node_id)
+            if voter.node_id in live_ids:
+                yield voter, "up" if voter.node_id in voters else "retired"
+                continue
+            view = views.get(voter.node_id)
             state = "unknown" if view is None else view.state
-            if any(member.node_id == node_id for member in live):
-                yield voter, "up" if node_id in voters else "retired"
-            elif (
-                state == "left"
-                or (node_id in machines and machines[node_id].revoked)
-                or voter.name in names
-                or voter.address in addresses
-                or not (voter.is_durable or node_id in voters)
-            ):
+            if state == "left" or self._is_gone_for_good(voter, live):
                 yield voter, "retired"
             else:
-                at = self._opened_at if view is None else view.since
-                patience = max(RESTART_GRACE, kernel.settings.raft.dead_after)
-                since = voter.down_since or self.to_wall(at)
-                age = max(now - at, self._clock.wall() - since)
-                is_overdue = state == "dead" or age >= patience
-                yield (
-                    voter,
-                    Outage("node", voter.name, since, is_overdue, "", node_id, voter.address),
-                )
+                # A voter that gossip doesn't know has been missing since this node opened.
+                noticed_at = self._opened_at if view is None else view.since
+                yield voter, self._voter_outage(voter, noticed_at, is_dead=state == "dead")
+
+    def _is_gone_for_good(self, voter: ExpectedVoter, live: Sequence[GossipMember]) -> bool:
+        """Return whether a voter that isn't running has been revoked or replaced."""
+        kernel = self._kernel
+        voters = kernel.log.configuration.voters
+        machines = kernel.registered.members if kernel.registered is not None else {}
+        if voter.node_id in machines and machines[voter.node_id].revoked:
+            return True
+        for member in live:
+            has_its_name = member.name == voter.name and not member.is_client
+            votes_at_its_address = member.node_id in voters and str(member.address) == voter.address
+            if has_its_name or votes_at_its_address:
+                return True
+        return not voter.is_durable and voter.node_id not in voters
+
+    def _voter_outage(self, voter: ExpectedVoter, noticed_at: float, *, is_dead: bool) -> Outage:
+        since = voter.down_since or self.to_wall(noticed_at)
+        age = max(self._clock.now() - noticed_at, self._clock.wall() - since)
+        patience = max(RESTART_GRACE, self._kernel.settings.raft.dead_after)
+        is_overdue = is_dead or age >= patience
+        return Outage(
+            "node", voter.name, since, is_overdue, node_id=voter.node_id, address=voter.address
+        )
 
     def voter_outages(self) -> list[Outage]:
         """Return the expected voters that are down, sorted by name."""
@@ -347,32 +385,45 @@ class Inventory:
         kernel.access.require_scope("forget.node", FORGET_SCOPE)
         await kernel.log.barrier(timeout=timeout / 2)
         members = [m for m in kernel.members.all() if node in (m.name, m.node_id)]
-        dead = [m.node_id for m in members if m.state is MemberState.DEAD]
-        voters = [
-            v.node_id for v in self.state_machine.voters.values() if node in (v.name, v.node_id)
+        dead_ids = [member.node_id for member in members if member.state is MemberState.DEAD]
+        voter_ids = [
+            voter.node_id
+            for voter in self.state_machine.voters.values()
+            if node in (voter.name, voter.node_id)
         ]
-        node_ids, ring = {*dead, *voters}, kernel.ring.current()[0]
+        self._require_forgettable(node, members, {*dead_ids, *voter_ids})
+        for node_id in voter_ids:
+            await self._forget(ForgetOutage("node", node_id), timeout / 2)
+        # Gossip may have dropped a node while we waited for the commits.
+        listed_ids = {member.node_id for member in kernel.members.all()}
+        for node_id in dead_ids:
+            if (
+                node_id in listed_ids
+                and not is_untrusted(node_id)
+                and not kernel.local.is_untrusted
+            ):
+                kernel.members.forget(node_id)
+
+    def _require_forgettable(
+        self, node: str, members: Sequence[GossipMember], down_ids: set[NodeId]
+    ) -> None:
+        """Raise `RejectedError` unless the node is down and the cluster no longer depends on it."""
+        ring, _ = self._kernel.ring.current()
         owners = (each.node_id for each in ring.holdings if each not in ring.decommissioned)
-        problem = ""
         if any(member.state <= MemberState.SUSPECT for member in members):
             problem = "is still running; run `microos leave` on it to remove it from the cluster"
-        elif not node_ids:
+        elif not down_ids:
             raise RejectedError(
                 f"no node named {node!r} is down; `microos members` lists the nodes",
                 reason="unknown_endpoint",
             )
-        elif not node_ids.isdisjoint(kernel.log.configuration.voters):
+        elif not down_ids.isdisjoint(self._kernel.log.configuration.voters):
             problem = "is still a voter; restart it, or start another node to take over its vote"
-        elif owning := sorted(node_ids.intersection(owners)):
-            problem = f"still owns replicas; wait, or run `microos ring force-remove {owning[0]}`"
-        if problem:
-            raise RejectedError(f"node {node!r} {problem}", reason="needed")
-        for node_id in voters:
-            await self._forget(ForgetOutage("node", node_id), timeout / 2)
-        known = {member.node_id for member in kernel.members.all()}
-        for node_id in dead:
-            if node_id in known and not is_untrusted(node_id) and not kernel.local.is_untrusted:
-                kernel.members.forget(node_id)
+        elif owning := down_ids.intersection(owners):
+            problem = f"still owns replicas; wait, or run `microos ring force-remove {min(owning)}`"
+        else:
+            return
+        raise RejectedError(f"node {node!r} {problem}", reason="needed")
 
     async def _forget(self, command: ForgetOutage, timeout: float) -> None:
         await self._kernel.log.execute(InventoryStateMachine, command, timeout=timeout)

@@ -6,6 +6,7 @@ leader simply carries on. It sleeps until something changes.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
 
@@ -82,44 +83,51 @@ class InventoryRecorder:
             with self._clock.timeout_at(self._due):
                 await self._changed.wait()
             await self._clock.sleep_until(self._clock.now() + BATCH_WINDOW)
-            self._changed, self._due = trio.Event(), inf
+            self._changed = trio.Event()
+            self._due = inf
             if not log.leads():
                 continue
             if not log.caught_up.is_set():
-                self._notify()
-            elif (update := self._difference()) != UpdateInventory():
-                with (
-                    suppress(MicroosError),
-                    self._kernel.telemetry.recorder.span(INTERNAL, "inventory"),
-                ):
+                self._notify()  # Our replica may still lack entries, so look again shortly.
+                continue
+            update = self._difference()
+            if update != UpdateInventory():
+                span = self._kernel.telemetry.recorder.span(INTERNAL, "inventory")
+                with suppress(MicroosError), span:
                     await log.execute(InventoryStateMachine, update, timeout=COMMIT_TIMEOUT)
                 self._notify()  # Retry if the command failed.
 
     def _difference(self) -> UpdateInventory:
-        inventory, wall = self._inventory, self._clock.wall()
+        """Return the command that would bring the inventory in line with gossip."""
+        wall = self._clock.wall()
         running = self._unrecorded_services()
-        down = [
-            (name, inventory.to_wall(loss.at), loss.last_node)
-            for name, loss in inventory.losses.items()
-            if name in inventory.state_machine.services
-            and self._has_lasted(self._clock.now() - loss.at)
-        ]
-        voters, voters_down, retired = [*self._unrecorded_voters()], [], []
-        force_removed, self._force_removed = self._force_removed, set()
-        for voter, state in inventory.voter_states():
+        down = self._unrecorded_losses()
+        voters = list(self._unrecorded_voters())
+        voters_down = []
+        retired = []
+        force_removed = self._force_removed
+        self._force_removed = set()
+        for voter, state in self._inventory.voter_states():
             if state == "retired":
                 retired.append(voter.node_id)
-            elif state != "up" and voter.is_durable and voter.node_id in force_removed:
+            elif not isinstance(state, Outage):
+                continue
+            elif voter.is_durable and voter.node_id in force_removed:
                 # Like a voter without a data directory, it retires once it has lost its vote.
                 voters.append(replace(voter, is_durable=False))
-                self._force_removed.add(voter.node_id)
-            elif voter.down_since or not isinstance(state, Outage):
-                continue
-            elif self._has_lasted(wall - state.since):
+                self._force_removed.add(voter.node_id)  # The command may yet fail.
+            elif not voter.down_since and self._has_lasted(wall - state.since):
                 voters_down.append((voter.node_id, state.since))
-        return UpdateInventory(
-            running, tuple(voters), tuple(down), tuple(voters_down), tuple(retired)
-        )
+        return UpdateInventory(running, tuple(voters), down, tuple(voters_down), tuple(retired))
+
+    def _unrecorded_losses(self) -> tuple[tuple[str, float, str], ...]:
+        inventory = self._inventory
+        losses = []
+        for name, loss in inventory.losses.items():
+            is_expected = name in inventory.state_machine.services
+            if is_expected and self._has_lasted(self._clock.now() - loss.at):
+                losses.append((name, inventory.to_wall(loss.at), loss.last_node))
+        return tuple(losses)
 
     def _has_lasted(self, age: float) -> bool:
         """Return whether an outage is old enough to be recorded. If not, wake up when it is."""
@@ -128,44 +136,49 @@ class InventoryRecorder:
         return age >= RESTART_GRACE
 
     def _unrecorded_services(self) -> tuple[ExpectedService, ...]:
-        inventory, wall = self._inventory, self._clock.wall()
-        expected = dict(inventory.state_machine.services)
+        """Return the new and changed entries for which the inventory has room."""
+        candidates = self._service_candidates()
+        # Rehearse the command on a copy. An entry that doesn't fit would otherwise remain a
+        # difference, and be committed again and again.
+        rehearsal = dict(self._inventory.state_machine.services)
+        rejected = []
+        for candidate in candidates:
+            if not admit_service(rehearsal, candidate):
+                rejected.append(candidate.name)
+                self._inventory.losses.pop(candidate.name, None)
+        if rejected and not self._is_full:
+            emit = self._kernel.telemetry.emit
+            log_event(emit, "warning", "monitor.inventory_full", service=rejected[0])
+        self._is_full = bool(rejected)
+        return tuple(each for each in candidates if rehearsal.get(each.name) is each)
+
+    def _service_candidates(self) -> list[ExpectedService]:
+        inventory = self._inventory
+        expected = inventory.state_machine.services
+        wall = self._clock.wall()
         candidates = [
-            ExpectedService(name, loss.machine, inventory.to_wall(loss.at))
+            ExpectedService(name, loss.machine, first_seen=inventory.to_wall(loss.at))
             for name, loss in inventory.losses.items()
             if name not in expected  # It came and went before it could be recorded.
         ]
         for name in self._discovery.services():
-            machine, entry = machine_of(self._discovery.instances(name)), expected.get(name)
+            machine = machine_of(self._discovery.instances(name))
+            entry = expected.get(name)
             if entry is None:
-                candidates.append(ExpectedService(name, machine, wall))
+                candidates.append(ExpectedService(name, machine, first_seen=wall))
             elif entry.down_since or entry.machine not in ("", machine):
                 # A service that several machines have run no longer counts toward any quota.
-                machine = machine if machine == entry.machine else ""
-                candidates.append(ExpectedService(name, machine, entry.first_seen))
-        rejected = [each for each in candidates if not admit_service(expected, each)]
-        for each in rejected:
-            inventory.losses.pop(each.name, None)
-        if rejected and not self._is_full:
-            log_event(
-                self._kernel.telemetry.emit,
-                "warning",
-                "monitor.inventory_full",
-                service=rejected[0].name,
-            )
-        self._is_full = bool(rejected)
-        return tuple(each for each in candidates if expected.get(each.name) is each)
+                charged = machine if machine == entry.machine else ""
+                candidates.append(ExpectedService(name, charged, entry.first_seen))
+        return candidates
 
-    def _unrecorded_voters(self) -> tuple[ExpectedVoter, ...]:
-        voters, expected = (
-            self._kernel.log.configuration.voters,
-            self._inventory.state_machine.voters,
-        )
-        running = (
-            ExpectedVoter(m.node_id, m.name, str(m.address), advert_of(m).durable)
-            for m in self._kernel.members.all()
-            if m.node_id in voters
-            and m.state is MemberState.ALIVE
-            and advert_of(m) is not NO_ADVERT
-        )
-        return tuple(each for each in running if expected.get(each.node_id) != each)
+    def _unrecorded_voters(self) -> Iterator[ExpectedVoter]:
+        voters = self._kernel.log.configuration.voters
+        expected = self._inventory.state_machine.voters
+        for member in self._kernel.members.all():
+            if member.node_id not in voters or member.state is not MemberState.ALIVE:
+                continue
+            advert = advert_of(member)
+            voter = ExpectedVoter(member.node_id, member.name, str(member.address), advert.durable)
+            if advert is not NO_ADVERT and expected.get(member.node_id) != voter:
+                yield voter

@@ -21,24 +21,33 @@ REPORTED_LOCKS_MAX = 20
 """The number of stuck locks that are reported. A hung process may hold thousands."""
 
 
-def stuck_locks(usage: Iterable[LockUsage], settings: SyncSettings) -> list[tuple[LockUsage, bool]]:
+def _stuck_locks(
+    usage: Iterable[LockUsage], settings: SyncSettings
+) -> list[tuple[LockUsage, bool]]:
     """Return each stuck lock's oldest owner and whether it blocks others, most urgent first."""
     locks: dict[tuple[str, str], list[LockUsage]] = {}
     for each in sorted(usage, key=lambda each: -each.age):
         locks.setdefault((each.owner.namespace, each.owner.name), []).append(each)
-    stuck = []
+    blocking = []
+    harmless = []
     for owners in locks.values():
-        is_blocking = bool(owners[0].owner.waiters or owners[0].gave_up) and all(
-            each.age > max(each.warn_after, settings.stuck_after) for each in owners
-        )
-        threshold = settings.stuck_after if is_blocking else settings.stuck_after_uncontended
-        if overdue := [each for each in owners if each.age > max(each.warn_after, threshold)]:
-            stuck.append((overdue[0], is_blocking))
-    return sorted(stuck, key=lambda each: not each[1])
+        oldest = owners[0]
+        is_contended = oldest.owner.waiters or oldest.gave_up
+        if is_contended and all(_is_overdue(each, settings.stuck_after) for each in owners):
+            blocking.append((oldest, True))
+            continue
+        overdue = [each for each in owners if _is_overdue(each, settings.stuck_after_uncontended)]
+        if overdue:
+            harmless.append((overdue[0], False))
+    return blocking + harmless
+
+
+def _is_overdue(usage: LockUsage, threshold: float) -> bool:
+    return usage.age > max(usage.warn_after, threshold)
 
 
 def check_locks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    stuck = stuck_locks(snapshot.locks, snapshot.lock_settings)
+    stuck = _stuck_locks(snapshot.locks, snapshot.lock_settings)
     for usage, is_blocking in islice(stuck, REPORTED_LOCKS_MAX):
         owner = usage.owner
         subject = lock_resource(owner.namespace, owner.name)

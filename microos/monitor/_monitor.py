@@ -138,12 +138,13 @@ class Monitor(Handle):
         clock = self._kernel.runtime.clock
         started = clock.wall() - clock.now()
         members = listed_members(self._kernel.members.all())
-        found: dict[str, NodeHealth] = {m.node_id: _node_health(m, started) for m in members}
+        nodes: dict[str, NodeHealth] = {m.node_id: _node_health(m, started) for m in members}
+        # The inventory remembers voters that gossip has forgotten, and when each outage began.
         for outage in self._inventory.voter_outages():
-            unlisted = NodeHealth(outage.name, outage.node_id, "dead", 0.0, {})
-            listed = found.get(outage.node_id, unlisted)
-            found[outage.node_id] = msgspec.structs.replace(listed, since=outage.since)
-        return tuple(sorted(found.values(), key=lambda node: (node.name, node.node)))
+            unlisted = NodeHealth(outage.name, outage.node_id, "dead", since=0.0, services={})
+            node = nodes.get(outage.node_id, unlisted)
+            nodes[outage.node_id] = msgspec.structs.replace(node, since=outage.since)
+        return tuple(sorted(nodes.values(), key=lambda node: (node.name, node.node)))
 
     def outages(self) -> tuple[Outage, ...]:
         """Return the services that have no instances and the voters that are down, without any I/O.
@@ -270,8 +271,8 @@ class Monitor(Handle):
         responses, missing = await self._reports.denials_query.ask(b"", timeout)
         counts: Counter[AccessDenied] = Counter()
         times: dict[AccessDenied, float] = {}
-        for found in responses.values():
-            for denied, (count, last) in found:
+        for response in responses.values():
+            for denied, (count, last) in response:
                 counts[denied] += count
                 times[denied] = max(last, times.get(denied, 0.0))
         denials = [

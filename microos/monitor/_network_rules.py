@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 from microos._base.types import Address
 from microos.monitor._dial_back import is_translated
@@ -125,48 +126,90 @@ def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Findin
     Args:
         reports: The reports, keyed by the name of the node that ran the tests.
     """
-    sources: dict[str, dict[str, str]] = defaultdict(dict)  # Node, observer, observed host.
+    failures: dict[str, list[_PathFailure]] = defaultdict(list)
+    for failure in _path_failures(reports):
+        failures[failure.cause].append(failure)
+    for cause, (description, remedy) in CAUSES.items():
+        worst_first = sorted(failures[cause], key=lambda failure: not failure.is_critical)
+        if not worst_first:
+            continue
+        listed = "; ".join(failure.description for failure in worst_first[:LISTED_NAMES_MAX])
+        unlisted = len(worst_first) - LISTED_NAMES_MAX
+        if unlisted > 0:
+            listed += f"; the same goes for {unlisted} more of the nodes"
+        worst = worst_first[0]
+        level: Level = "critical" if worst.is_critical else "warning"
+        problem = f"{listed}; the likely cause is {description}"
+        yield Finding("network_path", level, "node", worst.target, problem, remedy)
+
+
+class _PathFailure(NamedTuple):
+    """The tests of one target that failed for the same cause."""
+
+    cause: str
+    target: str
+    is_critical: bool
+    description: str
+
+
+def _path_failures(reports: Mapping[str, ReachabilityReport]) -> Iterator[_PathFailure]:
+    """Group the failed tests by target and cause."""
     by_target: dict[tuple[str, Address], dict[str, PathResult]] = defaultdict(dict)
     blocked: set[tuple[str, str]] = set()
     for tester, report in sorted(reports.items()):
         for path in report.paths:
+            by_target[path.name, path.address][tester] = path
             if path.tcp.outcome != "ok":
                 blocked.add((tester, path.name))
-            by_target[path.name, path.address][tester] = path
+
+    sources = _observed_sources(reports)
+    for (target, address), paths in sorted(by_target.items()):
+        seen_as = _translated_sources(address, paths, sources[target])
+        testers_by_cause: dict[str, list[str]] = defaultdict(list)
+        for tester, path in paths.items():
+            # Whatever blocks TCP in the opposite direction also explains a missing UDP echo.
+            if path.tcp.outcome == "ok" and (target, tester) in blocked:
+                continue
+            if cause := _cause(path, is_behind_nat=bool(seen_as)):
+                testers_by_cause[cause].append(tester)
+        for cause, testers in testers_by_cause.items():
+            yield _describe_failure(cause, testers, paths, seen_as)
+
+
+def _describe_failure(
+    cause: str, testers: list[str], paths: Mapping[str, PathResult], seen_as: list[str]
+) -> _PathFailure:
+    """Describe why `testers` can't reach a target. `paths` has all tests of it, by tester."""
+    path = paths[testers[0]]
+    protocol = "UDP" if cause.startswith("udp") else "TCP"
+    # Gossip falls back to TCP, and a slow connection still works.
+    blocks_traffic = protocol == "TCP" and cause != "slow"
+    affects_everyone = len(testers) == len(paths)
+    affects_calls = any(paths[tester].is_called for tester in testers)
+
+    # A long list is abbreviated, so it starts with the nodes whose calls are affected.
+    names = format_names(sorted(testers, key=lambda tester: not paths[tester].is_called))
+    details = f"{protocol} port {path.address.port}"
+    if cause == "nat":
+        details += f", seen as {format_names(seen_as)}"
+    return _PathFailure(
+        cause,
+        target=path.name,
+        is_critical=blocks_traffic and (affects_everyone or affects_calls),
+        description=f"{names} cannot reach {path.name} at {path.address} ({details})",
+    )
+
+
+def _observed_sources(reports: Mapping[str, ReachabilityReport]) -> dict[str, dict[str, str]]:
+    """Return the host that each node's connections appear to come from, by node and observer."""
+    sources: dict[str, dict[str, str]] = defaultdict(dict)
+    for tester, report in sorted(reports.items()):
+        for path in report.paths:
             if path.tcp.source not in ("", path.address.host):  # The same host sees no NAT.
                 sources[tester][path.name] = path.tcp.source
             if path.seen_from:
                 sources[path.name][tester] = path.seen_from
-
-    pairs: dict[str, list[tuple[bool, str, str]]] = defaultdict(list)
-    for (target, address), paths in sorted(by_target.items()):
-        seen_as = _translated_sources(address, paths, sources[target])
-        causes = {
-            tester: _cause(path, bool(seen_as))
-            for tester, path in paths.items()
-            # Whatever blocks TCP in the opposite direction also explains a missing UDP echo.
-            if path.tcp.outcome != "ok" or (target, tester) not in blocked
-        }
-        for cause in sorted(set(causes.values()) - {""}):
-            testers = [tester for tester in causes if causes[tester] == cause]
-            is_broken = len(testers) == len(paths) or any(paths[p].is_called for p in testers)
-            testers.sort(key=lambda tester: not paths[tester].is_called)
-            protocol = "UDP" if cause.startswith("udp") else "TCP"
-            seen = f", seen as {format_names(seen_as)}" if cause == "nat" else ""
-            pair = (
-                f"{format_names(testers)} cannot reach {target} at {address} "
-                f"({protocol} port {address.port}{seen})"
-            )
-            pairs[cause].append((is_broken and protocol == "TCP" and cause != "slow", target, pair))
-
-    for cause, (description, remedy) in CAUSES.items():
-        if found := sorted(pairs[cause], key=lambda pair: not pair[0]):
-            listed = "; ".join(pair for *_, pair in found[:LISTED_NAMES_MAX])
-            if len(found) > LISTED_NAMES_MAX:
-                listed += f"; the same goes for {len(found) - LISTED_NAMES_MAX} more of the nodes"
-            level: Level = "critical" if found[0][0] else "warning"
-            problem = f"{listed}; the likely cause is {description}"
-            yield Finding("network_path", level, "node", found[0][1], problem, remedy)
+    return sources
 
 
 def _translated_sources(
@@ -181,7 +224,7 @@ def _translated_sources(
     return [host for host in sorted(hosts) if is_translated(address.host, host)]
 
 
-def _cause(path: PathResult, is_behind_nat: bool) -> str:
+def _cause(path: PathResult, *, is_behind_nat: bool) -> str:
     """Return the key in `CAUSES` that best explains a result, or "" if the path works."""
     match path.tcp.outcome:
         case "ok":
@@ -215,28 +258,34 @@ def diagnose_missing_services(reports: Mapping[str, ReachabilityReport]) -> Iter
 
 def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Yield findings about processes that were turned away, and so aren't members."""
-    for what, cause in (_HANDSHAKE_FAILURES | _ADMISSION_FAILURES).items():
-        found = [
-            (host, f"{node.name} at {node.address}", age)
-            for node in snapshot.nodes
-            for host, failure, age in node.symptoms.rejected
-            if failure == what
-        ]
-        if found:
-            hosts, nodes, ages = zip(*found, strict=True)
-            who, where = format_names(sorted(set(hosts))), format_names(sorted(set(nodes)))
-            if what in _HANDSHAKE_FAILURES:
-                problem = f"keeps failing to authenticate with {where}; the likely cause is {cause}"
-                advice = (
-                    "give that process this cluster's MICROOS_CLUSTER and MICROOS_SECRET, or a "
-                    "join token if the cluster uses them; if it is in another cluster, correct "
-                    "its seeds"
-                )
-            else:
-                problem = f"was rejected by {where}: {cause}"
-                advice = (
-                    "if that process should join, check its log, and give it a new token from "
-                    "`microos cluster token`; otherwise, stop it"
-                )
-            problem, since = f"a process on {who} {problem}", snapshot.time - max(ages)
-            yield Finding("rejected_join", "warning", "cluster", "", problem, advice, since)
+    for reason, cause in (_HANDSHAKE_FAILURES | _ADMISSION_FAILURES).items():
+        hosts = set()
+        rejecters = set()
+        oldest_age = 0.0
+        for node in snapshot.nodes:
+            for host, failure, age in node.symptoms.rejected:
+                if failure == reason:
+                    hosts.add(host)
+                    rejecters.add(f"{node.name} at {node.address}")
+                    oldest_age = max(oldest_age, age)
+        if not hosts:
+            continue
+
+        process = f"a process on {format_names(sorted(hosts))}"
+        nodes = format_names(sorted(rejecters))
+        if reason in _HANDSHAKE_FAILURES:
+            problem = (
+                f"{process} keeps failing to authenticate with {nodes}; the likely cause is {cause}"
+            )
+            advice = (
+                "give that process this cluster's MICROOS_CLUSTER and MICROOS_SECRET, or a join "
+                "token if the cluster uses them; if it is in another cluster, correct its seeds"
+            )
+        else:
+            problem = f"{process} was rejected by {nodes}: {cause}"
+            advice = (
+                "if that process should join, check its log, and give it a new token from "
+                "`microos cluster token`; otherwise, stop it"
+            )
+        since = snapshot.time - oldest_age
+        yield Finding("rejected_join", "warning", "cluster", "", problem, advice, since)

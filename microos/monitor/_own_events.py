@@ -97,9 +97,12 @@ class OwnEventObserver:
         me = next(m for m in self._kernel.members.all() if m.node_id == self._kernel.node_id)
         if me is self._me:
             return
-        before, self._services, self._me = self._services, services_of(me), me
+        self._me = me
+        before = self._services
+        self._services = services_of(me)
         for service in {**before, **self._services}:
-            old, new = before.get(service, "passing"), self._services.get(service)
+            old = before.get(service, "passing")
+            new = self._services.get(service)
             if new is None:
                 self._add(OwnEvent("service.disappeared", next(self._numbers), service))
                 continue
@@ -147,6 +150,8 @@ class ClientEventSender:
     async def _run(self) -> None:
         await self._observer.ready.wait()
         ready_at = self._clock.now()
+        # A client counts once it does more than join, or has run for too long to be a script. If it
+        # is already stopping by then, `_enable` does nothing and its events are never sent.
         with self._clock.timeout_at(ready_at + SCRIPT_DURATION_MAX):
             await self._is_enabled.wait()
         self._enable()
@@ -170,11 +175,13 @@ class ClientEventSender:
     async def _send(self) -> None:
         queue = self._queue
         while queue:
-            if queue[0][0] < self._clock.now() - QUEUE_TTL:
+            queued_at, _ = queue[0]
+            if queued_at < self._clock.now() - QUEUE_TTL:
                 queue.popleft()
                 self._kernel.runtime.counters["events.platform_lost"] += 1
                 continue
             batch = [event for _, event in islice(queue, BATCH_SIZE)]
             await ask_member(self._kernel, REPORT, encode(batch), SEND_TIMEOUT)
+            # The queue may have overflowed in the meantime, so go by number rather than position.
             while queue and queue[0][1].number <= batch[-1].number:
                 queue.popleft()

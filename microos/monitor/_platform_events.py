@@ -145,7 +145,10 @@ class PlatformEvents:
 
     async def _publish(self, batch: list[_PlatformEvent], origin: str, timeout: float) -> None:
         records = [
-            self._writer.record(f.topic, f.value, f.key, f.id, {}, "", origin=origin) for f in batch
+            self._writer.record(
+                event.topic, event.value, event.key, event.id, {}, "", origin=origin
+            )
+            for event in batch
         ]
         topic = batch[0].topic
         with self._kernel.telemetry.recorder.span(INTERNAL, topic):
@@ -153,15 +156,21 @@ class PlatformEvents:
 
     def _take(self) -> list[_PlatformEvent]:
         """Dequeue the next batch of events that this node is responsible for."""
-        leads, since = self._kernel.log.leads(), self._clock.now() - QUEUE_TTL
+        leads = self._kernel.log.leads()
+        since = self._clock.now() - QUEUE_TTL
         while self._queue and self._queue[0].observed_at < since:
             dropped = self._queue.popleft()
-            self._kernel.runtime.counters["events.platform_lost"] += dropped.is_own or leads
+            # A follower's copy of a cluster-wide event is only a spare, so it isn't a loss.
+            lost = 1 if dropped.is_own or leads else 0
+            self._kernel.runtime.counters["events.platform_lost"] += lost
         taken: list[_PlatformEvent] = []
         others: deque[_PlatformEvent] = deque()
         for event in self._queue:
-            is_taken = (event.is_own or leads) and len(taken) < BATCH_SIZE
-            (taken if is_taken else others).append(event)
+            if (event.is_own or leads) and len(taken) < BATCH_SIZE:
+                taken.append(event)
+            else:
+                others.append(event)
+        # A follower keeps the leader's events, in case the leader fails before publishing them.
         self._queue = others
         return taken
 
@@ -172,9 +181,15 @@ class PlatformEvents:
         self._enqueue(self._describe(me, event))
 
     def _became_leader(self, event: BecameLeader) -> None:
-        value, id = {"node": self._name, "term": event.term}, self._kernel.local.boot
-        topic, now = "microos.leader.changed", self._clock.now()
-        self._enqueue(_PlatformEvent(now, True, topic, "", f"{id:x}.{event.term}", value))
+        own_event = _PlatformEvent(
+            observed_at=self._clock.now(),
+            is_own=True,
+            topic="microos.leader.changed",
+            key="",
+            id=f"{self._kernel.local.boot:x}.{event.term}",
+            value={"node": self._name, "term": event.term},
+        )
+        self._enqueue(own_event)
 
     async def _publish_for_client(self, call: IncomingCall) -> bytes:
         client = self._members.get(call.caller)
@@ -193,6 +208,7 @@ class PlatformEvents:
         return b""
 
     def _charge(self, machine: str, count: int) -> None:
+        """Count events against a machine's rate limit, or raise `OverloadedError`."""
         now = self._clock.now()
         paid_until = max(now, self._paid_until.get(machine, now)) + count / UNTRUSTED_RATE
         if paid_until > now + QUEUE_MAX / UNTRUSTED_RATE:
@@ -204,9 +220,11 @@ class PlatformEvents:
         self._paid_until[machine] = paid_until
 
     def _describe(self, member: GossipMember, event: OwnEvent) -> _PlatformEvent:
-        key, value = event.subject, {"service": event.subject, "node": member.name}
+        key = event.subject
+        value = {"service": event.subject, "node": member.name}
         if event.topic == "member.joined":
-            key, value = member.name, _member_fields(member)
+            key = member.name
+            value = _member_fields(member)
         elif event.topic == "service.health":
             value |= {"health": event.health, "before": event.before}
         elif event.topic == "breaker.opened":
@@ -225,20 +243,24 @@ class PlatformEvents:
             # A restarted node publishes its own events, so only compare states of the same boot.
             if old is None or old.boot != member.boot or node_id == self._kernel.node_id:
                 continue
-            was_here = old.state <= MemberState.SUSPECT
-            if was_here == (member.state <= MemberState.SUSPECT):
-                continue
-            # During startup, the node replays the comings and goings of untrusted clients.
-            if member.is_client and not (self._ready.is_set() and health_of(member).has_events):
-                continue
-            if was_here:
-                kind = "left" if member.state is MemberState.LEFT else "died"
-                id = f"{node_id}.{member.incarnation}"
-                # An untrusted client's record is cleared when it leaves.
-                self._add_member_events(member if member.record else old, kind, "disappeared", id)
-            else:
-                id = f"{node_id}.{old.incarnation}"
-                self._add_member_events(member, "joined", "appeared", id)
+            was_live = old.state <= MemberState.SUSPECT
+            is_live = member.state <= MemberState.SUSPECT
+            if was_live != is_live:
+                self._liveness_changed(old, member)
+
+    def _liveness_changed(self, old: GossipMember, member: GossipMember) -> None:
+        # During startup, the node replays the comings and goings of untrusted clients.
+        if member.is_client and not (self._ready.is_set() and health_of(member).has_events):
+            return
+        if member.state <= MemberState.SUSPECT:
+            id = f"{member.node_id}.{old.incarnation}"
+            self._add_member_events(member, "joined", "appeared", id)
+        else:
+            kind = "left" if member.state is MemberState.LEFT else "died"
+            id = f"{member.node_id}.{member.incarnation}"
+            # An untrusted client's record is cleared when it leaves.
+            with_record = member if member.record else old
+            self._add_member_events(with_record, kind, "disappeared", id)
 
     def _add_member_events(
         self, member: GossipMember, kind: str, kind_of_services: str, id: str

@@ -7,7 +7,7 @@ A node chooses its own targets, so a request can't direct tests at an address. C
 share one round of tests, and rounds are spaced apart.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Literal
 
@@ -25,7 +25,7 @@ from microos._net.reachability import LARGE_FRAME, TcpResult, check_tcp, serve_t
 from microos.discovery._record import services_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
-from microos.monitor._dial_back import DialBack
+from microos.monitor._dial_back import DialBack, FailedDialBack
 from microos.router._routing import Routing
 
 NETWORK_TEST_TIMEOUT = 2.0
@@ -48,7 +48,8 @@ TARGETS_MAX = 32
 MISSING_WINDOW = 60.0
 """Seconds for which a call that found no instance is reported, unless one appears."""
 
-_REQUEST, _RESPONSE = ECHO_PREFIX + b"?", ECHO_PREFIX + b"!"
+_REQUEST = ECHO_PREFIX + b"?"
+_RESPONSE = ECHO_PREFIX + b"!"
 _NONCE_SIZE = 8
 
 _ServiceName = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
@@ -90,11 +91,12 @@ def read_reports(
     reports = {}
     for name, body in encoded.items():
         with suppress(RemoteProtocolError):  # The node is reported as untested.
-            report = reports[name] = _decode_report(body)
+            report = _decode_report(body)
             if name in untrusted:
                 paths = (path for path in report.paths if (path.name, path.address) in known)
                 own = tuple(msgspec.structs.replace(path, seen_from="") for path in paths)
-                reports[name] = ReachabilityReport(own, missing=report.missing)
+                report = ReachabilityReport(own, missing=report.missing)
+            reports[name] = report
     return current_reports(reports, members)
 
 
@@ -103,9 +105,11 @@ def current_reports(
 ) -> dict[str, ReachabilityReport]:
     """Omit the paths to nodes that have begun to shut down, and can exit before a tester knows."""
     by_age = sorted(members, key=lambda m: (m.state <= MemberState.SUSPECT, m.since))
+    # Several processes may have had the same name. The last one wins, preferably a live one.
+    newest_by_name = {member.name: member for member in by_age}
     departing = {
         name
-        for name, newest in {member.name: member for member in by_age}.items()
+        for name, newest in newest_by_name.items()
         if newest.state is MemberState.LEFT or health_of(newest).phase == "draining"
     }
     return without_targets(reports, departing)
@@ -164,6 +168,7 @@ class ReachabilityTester:
         """
         if self._round is None:
             self._round = trio.Event()
+            # The round has a task of its own, so that it survives this caller's cancellation.
             self._kernel.tasks.spawn(lambda: self._run_round(unheard))
         await self._round.wait()
         return self._report
@@ -179,8 +184,9 @@ class ReachabilityTester:
         async def test_path(node_id: NodeId, path: PathResult) -> None:
             results.append(await self._test_path(node_id, path))
 
+        targets = list(self._targets(unheard, missing).items())
         async with trio.open_nursery() as nursery:
-            for node_id, path in [*self._targets(unheard, missing).items()][:TARGETS_MAX]:
+            for node_id, path in targets[:TARGETS_MAX]:
                 nursery.start_soon(test_path, node_id, path)
         self._report = ReachabilityReport(tuple(results), tuple(missing))
         assert self._round is not None
@@ -189,59 +195,84 @@ class ReachabilityTester:
 
     def _targets(self, unheard: tuple[str, ...], missing: list[str]) -> dict[NodeId, PathResult]:
         """Return a blank result for each node that is worth testing, the most suspicious first."""
-        kernel = self._kernel
-        known = {member.node_id: member for member in kernel.members.all()}
-        live = {
-            node_id: member
-            for node_id, member in known.items()
-            if member.state <= MemberState.SUSPECT and node_id != kernel.node_id
-        }
+        members = self._kernel.members.all()
         instances = self._routing.statistics().instances
         called = {instance.node for instance in instances}
-        failing = {instance.node for instance in instances if instance.suspect}
         failures = {each.hello.node_id: each for each in self.dial_back.failures()}
+
+        # An instance that is cut off entirely is declared dead, and disappears from the router.
+        lost: list[GossipMember] = []
+        for service in missing:
+            lost += _lost_host(service, members)
+        candidates = self._candidates(called)
+        failing = {instance.node for instance in instances if instance.suspect}
+        troubled = [each for each in candidates if each.node_id in failing or each.name in unheard]
+        troubled += [each for each in candidates if each.node_id in failures]
+        nodes: list[Hello | GossipMember] = [
+            *self._undialable(failures.values())[:TARGETS_PER_KIND],
+            *lost,
+            *troubled,
+            *self._routine_sample(candidates, called),
+        ]
+
+        # A node that is listed for several reasons keeps its first position.
+        lost_ids = {member.node_id for member in lost}
+        targets = {}
+        for node in nodes:
+            failure = failures.get(node.node_id)
+            targets[node.node_id] = PathResult(
+                node.name,
+                node.address,
+                TcpResult("ok"),
+                is_called=node.node_id in called or node.node_id in lost_ids,
+                seen_from=failure.source if failure else "",
+            )
+        return targets
+
+    def _live_peers(self) -> list[GossipMember]:
+        return [
+            member
+            for member in self._kernel.members.all()
+            if member.state <= MemberState.SUSPECT and member.node_id != self._kernel.node_id
+        ]
+
+    def _candidates(self, called: Container[str]) -> list[GossipMember]:
+        """Return the live peers that this node should be able to dial."""
         candidates = [
             member
-            for member in live.values()
+            for member in self._live_peers()
             if (member.node_id in called or not member.is_leaf)
             and health_of(member).phase != "draining"
         ]
         # Every node samples its successors by ID, so that the samples cover the whole cluster.
-        candidates.sort(key=lambda member: (member.node_id < kernel.node_id, member.node_id))
-        chosen: list[GossipMember] = [
-            *[m for m in candidates if m.node_id in failing or m.name in unheard],
-            *[m for m in candidates if m.node_id in failures],
-            *[m for m in candidates if not m.is_client][:TARGETS_PER_KIND],
-            *[m for m in candidates if m.node_id in called],
-        ]
-        if not kernel.settings.client:
-            chosen += [m for m in candidates if m.is_client][:TARGETS_PER_KIND]
+        own_id = self._kernel.node_id
+        return sorted(candidates, key=lambda member: (member.node_id < own_id, member.node_id))
 
-        # A node that can't be dialed may be listed as dead, or may never have been listed.
-        names = {member.name for member in live.values()}
-        left = {node_id for node_id, member in known.items() if member.state is MemberState.LEFT}
-        absent = [
-            each.hello
-            for node_id, each in failures.items()
-            if node_id not in left and each.hello.name not in names
+    def _routine_sample(
+        self, candidates: list[GossipMember], called: Container[str]
+    ) -> list[GossipMember]:
+        """Return the candidates to test even if nothing suggests a problem."""
+        sample = [each for each in candidates if not each.is_client][:TARGETS_PER_KIND]
+        sample += [each for each in candidates if each.node_id in called]
+        if not self._kernel.settings.client:
+            sample += [each for each in candidates if each.is_client][:TARGETS_PER_KIND]
+        return sample
+
+    def _undialable(self, failures: Iterable[FailedDialBack]) -> list[Hello]:
+        """Return the nodes that failed a dial-back, and are listed as dead or not at all."""
+        live_names = {member.name for member in self._live_peers()}
+        members = self._kernel.members.all()
+        departed_ids = {member.node_id for member in members if member.state is MemberState.LEFT}
+        return [
+            failure.hello
+            for failure in failures
+            if failure.hello.node_id not in departed_ids and failure.hello.name not in live_names
         ]
-        # An instance that is cut off entirely is declared dead, and disappears from the router.
-        lost = [member for service in missing for member in _lost_host(service, known.values())]
-        called |= {member.node_id for member in lost}
-        targets: list[Hello | GossipMember] = [*absent[:TARGETS_PER_KIND], *lost, *chosen]
-        return {
-            node.node_id: PathResult(
-                node.name,
-                node.address,
-                TcpResult("ok"),
-                is_called=node.node_id in called,
-                seen_from=failures[node.node_id].source if node.node_id in failures else "",
-            )
-            for node in targets
-        }
 
     async def _test_path(self, node_id: NodeId, path: PathResult) -> PathResult:
-        kernel, request = self._kernel, PathRequest(padding=bytes(LARGE_FRAME))
+        """Fill in a blank result. Both protocols also send a large message, to test the MTU."""
+        kernel = self._kernel
+        request = PathRequest(padding=bytes(LARGE_FRAME))
         is_leaf = kernel.members.address_book.is_leaf(kernel.node_id)
         uses_udp = not (is_leaf or kernel.local.is_untrusted or is_untrusted(node_id))
         echoed: list[int] = []
@@ -259,8 +290,17 @@ class ReachabilityTester:
             if tcp.outcome not in ("ok", "mtu", "stalled"):
                 nursery.cancel_scope.cancel()  # The finding about TCP will cover UDP as well.
                 uses_udp = False
-        udp: UdpOutcome = "ok" if large in echoed else "mtu" if echoed else "dropped"
-        return msgspec.structs.replace(path, tcp=tcp, udp=udp if uses_udp else "untested")
+
+        udp: UdpOutcome
+        if not uses_udp:
+            udp = "untested"
+        elif large in echoed:
+            udp = "ok"
+        elif echoed:
+            udp = "mtu"  # Only the small datagram made it.
+        else:
+            udp = "dropped"
+        return msgspec.structs.replace(path, tcp=tcp, udp=udp)
 
     async def _echo(self, address: Address, size: int) -> bool:
         """Return whether a datagram with a payload of at least `size` bytes makes a round trip."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from math import inf
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from microos.discovery._record import is_internal
 from microos.metrics._traffic import (
@@ -19,7 +19,8 @@ from microos.metrics._traffic import (
     start_of,
 )
 
-WINDOW_MIN, WINDOW_MAX = 2 * LENGTHS[0], 6 * LENGTHS[0]
+WINDOW_MIN = 2 * LENGTHS[0]
+WINDOW_MAX = 6 * LENGTHS[0]
 """The rules examine the data points that began within the last `WINDOW_MIN` seconds. Where there is
 too little traffic for a verdict, they go back up to `WINDOW_MAX`.
 """
@@ -41,37 +42,52 @@ class RecentCalls(msgspec.Struct, frozen=True):
 
 def recent_calls(history: TrafficHistory) -> RecentCalls:
     """Merge the nodes' data points. The older ones are only decoded to date a failure."""
-    points = int(WINDOW_MAX / LENGTHS[0])
-    split = start_of(history.time, LENGTHS[0]) - (points - 1) * LENGTHS[0]
-    calls = _merge(_between(history, split, split, inf), points)
-    series = (*calls.endpoints.values(), *calls.routes.values())
-    if not any(point.errors for each in series for point in each.values()):
-        return calls
+    length = LENGTHS[0]
+    points = int(WINDOW_MAX / length)
+    split = start_of(history.time, length) - (points - 1) * length
+    recent = _merge(_between(history, archived_from=split, own_from=split, end=inf), points)
+    if not any(map(_has_errors, [*recent.endpoints.values(), *recent.routes.values()])):
+        return recent
+
     # The archive has the older calls already merged, which is far cheaper with many nodes.
     has_archive = any(node.archive for node in history.nodes.values())
-    after = history.time - WINDOW_MAX - LENGTHS[0] if has_archive else 0
-    older = _merge(_between(history, 0, after, split), POINTS)
+    own_from = history.time - WINDOW_MAX - length if has_archive else 0
+    older = _merge(_between(history, archived_from=0, own_from=own_from, end=split), POINTS)
+    return RecentCalls(
+        endpoints=_join(older.endpoints, recent.endpoints, split),
+        instances=_join(older.instances, recent.instances, split),
+        routes=_join(older.routes, recent.routes, split),
+    )
 
-    def join(old: Mapping[str, Series], new: Mapping[str, Series]) -> dict[str, Series]:
-        before = {name: {k: v for k, v in each.items() if k < split} for name, each in old.items()}
-        return {name: {**before.get(name, {}), **new.get(name, {})} for name in {**old, **new}}
 
-    return RecentCalls(*map(join, astuple(older), astuple(calls)))
+def _has_errors(series: Series) -> bool:
+    return any(point.errors for point in series.values())
+
+
+def _join(
+    older: Mapping[str, Series], recent: Mapping[str, Series], split: int
+) -> dict[str, Series]:
+    """Combine the points of `older` that begin before `split` with all points of `recent`."""
+    joined: dict[str, Series] = {}
+    for name in {**older, **recent}:
+        before = {begin: calls for begin, calls in older.get(name, {}).items() if begin < split}
+        joined[name] = {**before, **recent.get(name, {})}
+    return joined
 
 
 def _between(
-    history: TrafficHistory, archived_from: float, own_from: float, end: float
+    history: TrafficHistory, *, archived_from: float, own_from: float, end: float
 ) -> TrafficHistory:
     """Return the history without the data points that needn't be decoded."""
-    nodes = {
-        name: replace(
-            node,
-            points=[each for each in node.points if own_from <= each[0] < end],
-            archive=node.archive
-            and {start: p for start, p in node.archive.items() if archived_from <= start < end},
-        )
-        for name, node in history.nodes.items()
-    }
+    nodes = {}
+    for name, node in history.nodes.items():
+        points = [(begin, point) for begin, point in node.points if own_from <= begin < end]
+        archive = node.archive
+        if archive is not None:
+            archive = {
+                begin: point for begin, point in archive.items() if archived_from <= begin < end
+            }
+        nodes[name] = replace(node, points=points, archive=archive)
     return replace(history, nodes=nodes)
 
 
@@ -97,7 +113,8 @@ def latest(series: Series, now: float, enough: int) -> CallStatistics:
     """Return the calls of the shortest window that has `enough` of them, or else the longest."""
     total = CallStatistics()
     for begin in sorted(series, reverse=True):
-        if begin <= now - (WINDOW_MIN if total.count >= enough else WINDOW_MAX):
+        window = WINDOW_MIN if total.count >= enough else WINDOW_MAX
+        if begin <= now - window:
             break
         total.add(series[begin])
     return total

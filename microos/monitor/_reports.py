@@ -188,10 +188,12 @@ class HealthReports:
 
     def services(self) -> tuple[ServiceHealth, ...]:
         """Return the health of every known service. See `Monitor.services`."""
-        found = {name: self._health(name) for name in self._discovery.services()}
+        health = {name: self._health(name) for name in self._discovery.services()}
         for outage in self._inventory.service_outages():
-            found[outage.name] = ServiceHealth(outage.name, "critical", 0, 0, 0, outage.since)
-        return tuple(found[name] for name in sorted(found))
+            health[outage.name] = ServiceHealth(
+                outage.name, "critical", passing=0, warning=0, critical=0, down_since=outage.since
+            )
+        return tuple(health[name] for name in sorted(health))
 
     def _health(self, service: str) -> ServiceHealth:
         found = [instance.health for instance in self._discovery.instances(service)]
@@ -204,7 +206,8 @@ class HealthReports:
         A node is ready once it has synced its data (see `Node.wait_ready`), unless a health check
         is critical or the node is shutting down. This method performs no I/O.
         """
-        phase, checks = self._kernel.members.health.phase, self._checks.results()
+        phase = self._kernel.members.health.phase
+        checks = self._checks.results()
         failed = {
             f"health check {result.service}.{result.name} is failing": result.note
             for result in checks
@@ -237,7 +240,7 @@ class HealthReports:
         return ClusterChecks(checks, missing)
 
     async def failing_checks(self, timeout: float, service: str = "") -> ClusterChecks:
-        """Like `checks`, but only for failures, so it only queries nodes that gossip one."""
+        """Like `query_checks`, but only for failures, so it only queries nodes that gossip one."""
         nodes = {
             each.node
             for each in self._discovery.all_instances()
@@ -245,20 +248,22 @@ class HealthReports:
         }
         if not nodes:
             return ClusterChecks([], ())
-        found = await self.query_checks(service, nodes, timeout)
-        failing = [each for each in found.checks if each.state in ("warning", "critical")]
-        return ClusterChecks(failing, found.missing)
+        results = await self.query_checks(service, nodes, timeout)
+        failing = [each for each in results.checks if each.state in ("warning", "critical")]
+        return ClusterChecks(failing, results.missing)
 
     async def failing_engines(self, timeout: float) -> list[tuple[str, str, str]]:
         """Return the setting, the node's name and the problem for each failing engine ping."""
         reports, _ = await self.symptoms_query.ask(b"", timeout)
-        return sorted(
-            (setting, name, problem)
-            for name, (_, report) in reports.items()
-            if (symptoms := read_symptoms(report, is_trusted=False))
-            for setting, _, problem, _ in symptoms.engines
-            if problem
-        )
+        failing = []
+        for name, (_, report) in reports.items():
+            symptoms = read_symptoms(report, is_trusted=False)
+            if symptoms is None:
+                continue
+            for setting, _url, problem, _age in symptoms.engines:
+                if problem:
+                    failing.append((setting, name, problem))
+        return sorted(failing)
 
     async def run_network_tests(
         self, unreached: Sequence[str], timeout: float
@@ -269,13 +274,17 @@ class HealthReports:
             unreached: The names of the nodes that other members should ask on our behalf.
         """
         responses, _ = await self.reachability_query.ask(encode(unreached), timeout)
-        encoded = {name: each for found in responses.values() for name, each in found.items()}
+        encoded: dict[str, bytes] = {}
+        for reports in responses.values():
+            encoded.update(reports)
         return read_reports(encoded, self._kernel.members.all())
 
     def _start_dial_back(self, link: LinkUp | None = None) -> None:
         """Start the dial-back check, once this node has found a peer and must be dialable."""
-        kernel, clock = self._kernel, self._kernel.runtime.clock
-        self._has_peer |= link is not None
+        kernel = self._kernel
+        clock = self._kernel.runtime.clock
+        if link is not None:
+            self._has_peer = True
         if self._is_dial_back_started or not self._has_peer:
             return
 
@@ -288,7 +297,9 @@ class HealthReports:
             kernel.tasks.spawn(check)
 
     async def _handle_reachability(self, call: IncomingCall) -> bytes:
-        kernel, unreached = self._kernel, frozenset(_decode_names(call.body))
+        """Test our own paths, and fetch the reports of linked nodes that the caller can't reach."""
+        kernel = self._kernel
+        unreached = frozenset(_decode_names(call.body))
         linked = {
             member.node_id
             for member in kernel.members.all()
@@ -298,6 +309,7 @@ class HealthReports:
 
         async def forward() -> None:
             timeout = call.deadline - kernel.runtime.clock.now() - FORWARD_MARGIN
+            # The forwarded request names no nodes, so it isn't forwarded any further.
             responses, _ = await self.reachability_query.collect(encode(()), timeout, nodes=linked)
             for each in responses.values():
                 reports.update(each)
@@ -327,15 +339,15 @@ class HealthReports:
     async def _resource_usage(
         self, *, reads_disk: bool = True, has_handlers: bool = True
     ) -> ResourceUsage:
-        kernel, free, size = self._kernel, 0.0, 0.0
+        kernel = self._kernel
+        free = size = 0.0
         if reads_disk and kernel.settings.data_dir is not None:
             with suppress(OSError):
                 free, size = await kernel.runtime.disk.space()
-        names = ["microos_loop_delay_seconds", *["microos_handler_duration_seconds"] * has_handlers]
-        families = [
-            *process.collect(),
-            *(kernel.telemetry.metrics.by_name[n].collect() for n in names),
-        ]
+        metrics = kernel.telemetry.metrics.by_name
+        families = [*process.collect(), metrics["microos_loop_delay_seconds"].collect()]
+        if has_handlers:
+            families.append(metrics["microos_handler_duration_seconds"].collect())
         return msgspec.structs.replace(
             usage_from_metrics(self._kernel.name, {family.name: family for family in families}),
             disk_free=free,
@@ -354,7 +366,8 @@ class HealthReports:
         time between successful probes on a healthy link.
         """
         kernel = self._kernel
-        members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
+        members = kernel.members.all()
+        heard = kernel.members.gossip.core.last_heard()
         probed = set(kernel.members.gossip.core.probed_regularly())
         living = [m for m in members if m.state is MemberState.ALIVE and m.node_id in probed]
         silence = (3 * len(living) + GRACE_PERIODS) * kernel.settings.gossip.probe_interval

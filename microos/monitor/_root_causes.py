@@ -34,23 +34,32 @@ _NO_PROCESS = (*_NO_RESPONSE, "refused", "reset", "other_node")
 
 def without_explained_symptoms(snapshot: ClusterSnapshot) -> ClusterSnapshot:
     """Omit the calls that failed while a service was down, and the tests of stopped processes."""
-    down = {name: at for (check, name), at in snapshot.seen.items() if check == "service_down"}
-    down |= {
-        o.name: snapshot.time for o in snapshot.outages if o.kind == "service" and o.is_overdue
-    }
+    last_down = _last_seen_down(snapshot)
     endpoints = dict(snapshot.calls.endpoints)
-    for name, series in endpoints.items():
-        if seen_at := down.get(name.rpartition(".")[0]):
-            endpoints[name] = {
-                t: calls for t, calls in series.items() if t > seen_at + RECOVERY_TIME
+    for endpoint, series in snapshot.calls.endpoints.items():
+        service = endpoint.rpartition(".")[0]
+        if down_at := last_down.get(service):
+            recovered_at = down_at + RECOVERY_TIME
+            endpoints[endpoint] = {
+                begin: calls for begin, calls in series.items() if begin > recovered_at
             }
-    absent = {name for name, seen_at in down.items() if snapshot.time < seen_at + WINDOW_MIN}
-    reports = {
-        name: replace(report, missing=tuple(s for s in report.missing if s not in absent))
-        for name, report in without_targets(snapshot.reachability, _stopped(snapshot)).items()
-    }
+
+    recently_down = {name for name, at in last_down.items() if snapshot.time < at + WINDOW_MIN}
+    reports = {}
+    for tester, report in without_targets(snapshot.reachability, _stopped(snapshot)).items():
+        missing = tuple(service for service in report.missing if service not in recently_down)
+        reports[tester] = replace(report, missing=missing)
     calls = replace(snapshot.calls, endpoints=endpoints)
     return replace(snapshot, calls=calls, reachability=reports)
+
+
+def _last_seen_down(snapshot: ClusterSnapshot) -> dict[str, float]:
+    """Return when each service with a current or recent outage was last seen down, as Unix time."""
+    times = {name: at for (check, name), at in snapshot.seen.items() if check == "service_down"}
+    for outage in snapshot.outages:
+        if outage.kind == "service" and outage.is_overdue:
+            times[outage.name] = snapshot.time
+    return times
 
 
 def _stopped(snapshot: ClusterSnapshot) -> set[str]:
@@ -66,51 +75,87 @@ def _stopped(snapshot: ClusterSnapshot) -> set[str]:
 
 def fold_consequences(findings: list[Finding], snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Omit the findings that another one explains, and add what they would say to its advice."""
-    checks = [each.check for each in findings]
-    services = {each.subject for each in findings if each.check == "service_down"}
-    hosts = {each.name: each.last_node for each in snapshot.outages if each.name in services}
-    dead = [each.subject for each in findings if each.check == "node_down"]
-    idle = [g.name for g in snapshot.groups if g.service in services and not g.consumers]
-    explained = {("consumer_lag", name) for name in idle}
-    unserved = [each.name for each in snapshot.tasks.counts if not each.has_workers]
-    explained |= {("task_backlog", name) for name in unserved if service_of(name) in services}
-    if any(node.owns_keys and node.name in dead for node in snapshot.nodes):
-        explained.add(("under_replicated", ""))
-    if not set(dead).isdisjoint(snapshot.own.voters):
-        explained.add(("quorum_at_risk", ""))
-    is_fragile = any((check, "") in explained for check in checks)
-    if "no_leader" in checks:
-        explained |= {("replacement_paused", ""), *(("node_down", name) for name in dead)}
-    leaderless_at = (
-        snapshot.time if "no_leader" in checks else snapshot.seen.get(("no_leader", ""), 0)
-    )
-    for each in findings:
-        if (each.check, each.subject) in explained:
-            continue
-        if each.check == "no_leader":
-            others = [name for name in dead if name not in snapshot.own.voters]
-            note = f"; also restart {format_names(others)}" if others else ""
-            yield _with_advice(each, note + _cut_off_hint(dead, snapshot))
-        elif each.check == "service_down":
-            yield _with_advice(each, _cut_off_hint([hosts[each.subject]], snapshot))
-        elif each.check == "node_down":
-            if each.level == "critical" or each.subject not in hosts.values():
-                risk = "; one more failure could block writes or lose data, so stop no other node"
-                note = risk if is_fragile and each.level == "critical" else ""
-                yield _with_advice(each, note + _cut_off_hint([each.subject], snapshot))
-        # The errors may have a cause of their own, so they stay visible, but don't page again.
-        elif (
-            each.check == "error_rate"
-            and snapshot.time < leaderless_at + WINDOW_MIN + RECOVERY_TIME
-        ):
+    causes = _RootCauses(findings, snapshot)
+    for finding in findings:
+        if not causes.explain(finding):
+            yield causes.amend(finding)
+
+
+class _RootCauses:
+    """The outages among a set of findings."""
+
+    def __init__(self, findings: list[Finding], snapshot: ClusterSnapshot) -> None:
+        self._snapshot = snapshot
+        self._checks = {finding.check for finding in findings}
+        self._dead_nodes = [each.subject for each in findings if each.check == "node_down"]
+        self._down_services = {each.subject for each in findings if each.check == "service_down"}
+        self._last_hosts = {
+            outage.name: outage.last_node
+            for outage in snapshot.outages
+            if outage.name in self._down_services
+        }
+        self._explained_risks = self._risks_from_dead_nodes() & self._checks
+
+    def _risks_from_dead_nodes(self) -> set[str]:
+        """Return the checks for a loss of redundancy that the dead nodes account for."""
+        risks = set()
+        if any(node.owns_keys and node.name in self._dead_nodes for node in self._snapshot.nodes):
+            risks.add("under_replicated")
+        if any(name in self._snapshot.own.voters for name in self._dead_nodes):
+            risks.add("quorum_at_risk")
+        return risks
+
+    def explain(self, finding: Finding) -> bool:
+        """Return whether the finding is a consequence of another, as in the module's table."""
+        subject = finding.subject
+        match finding.check:
+            case "replacement_paused":
+                return "no_leader" in self._checks
+            case "node_down":
+                ran_down_service = subject in self._last_hosts.values()
+                is_minor = finding.level != "critical"
+                return "no_leader" in self._checks or (ran_down_service and is_minor)
+            case "consumer_lag":
+                return any(
+                    group.service in self._down_services and not group.consumers
+                    for group in self._snapshot.groups
+                    if group.name == subject
+                )
+            case "task_backlog":
+                counts = self._snapshot.tasks.counts
+                is_unserved = any(each.name == subject and not each.has_workers for each in counts)
+                return is_unserved and service_of(subject) in self._down_services
+            case check:
+                return check in self._explained_risks
+
+    def amend(self, finding: Finding) -> Finding:
+        """Return the finding with what its omitted consequences, or its likely cause, add to it."""
+        snapshot = self._snapshot
+        note = ""
+        if finding.check == "no_leader":
+            # The advice already names the voters.
+            non_voters = [name for name in self._dead_nodes if name not in snapshot.own.voters]
+            if non_voters:
+                note = f"; also restart {format_names(non_voters)}"
+            note += _cut_off_hint(self._dead_nodes, snapshot)
+        elif finding.check == "service_down":
+            note = _cut_off_hint([self._last_hosts[finding.subject]], snapshot)
+        elif finding.check == "node_down":
+            if self._explained_risks and finding.level == "critical":
+                note = "; one more failure could block writes or lose data, so stop no other node"
+            note += _cut_off_hint([finding.subject], snapshot)
+        elif finding.check == "error_rate" and self._was_recently_leaderless():
+            # The errors may have a cause of their own, so they stay visible, but don't page again.
+            finding = replace(finding, level="warning")
             note = "; the lost quorum may be the cause"
-            yield _with_advice(replace(each, level="warning"), note)
-        else:
-            yield each
+        return replace(finding, advice=finding.advice + note)
 
-
-def _with_advice(finding: Finding, note: str) -> Finding:
-    return replace(finding, advice=finding.advice + note)
+    def _was_recently_leaderless(self) -> bool:
+        """Return whether the window of an error rate may include a time without a leader."""
+        if "no_leader" in self._checks:
+            return True
+        leaderless_at = self._snapshot.seen.get(("no_leader", ""), 0)
+        return self._snapshot.time < leaderless_at + WINDOW_MIN + RECOVERY_TIME
 
 
 def _cut_off_hint(names: list[str], snapshot: ClusterSnapshot) -> str:

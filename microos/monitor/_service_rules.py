@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from statistics import median_low
+from typing import NamedTuple
 from urllib.parse import quote
 
 from microos._base.types import region_of
 from microos.metrics._traffic import CallStatistics, service_of
 from microos.monitor._findings import Finding, FindingLink, format_names, pluralize, subject_link
 from microos.monitor._recent_calls import WINDOW_MAX, Series, latest
-from microos.monitor._snapshot import RECENT_WINDOW, ClusterSnapshot
+from microos.monitor._snapshot import RECENT_WINDOW, ClusterSnapshot, NodeSnapshot
 
 CRASHES_MIN = 4
 """A service is in a crash loop if this many of its processes have died within `RECENT_WINDOW`, and
@@ -40,13 +41,16 @@ WARM_UP_TIME = 5.0
 def _check_outages(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for outage in snapshot.outages:
         if outage.kind == "service" and outage.is_overdue:
-            name, last = outage.name, outage.last_node
+            name = outage.name
+            problem = f"service {name} is down"
+            if outage.last_node:
+                problem += f"; its last instance ran on {outage.last_node}"
             yield Finding(
                 "service_down",
                 "critical",
                 "service",
                 name,
-                f"service {name} is down" + (f"; its last instance ran on {last}" if last else ""),
+                problem,
                 f"start it or, if it has been retired, run `microos forget service {name}`",
                 outage.since,
             )
@@ -103,44 +107,59 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Judge each endpoint and route separately, so that a busy one can't hide a broken one."""
-    rate = snapshot.thresholds.error_rate
-    registered = {each.service for each in snapshot.services}
+    is_failing = partial(_is_failing, rate=snapshot.thresholds.error_rate)
     history = {**snapshot.calls.endpoints, **snapshot.calls.routes}
+    services = _latest_calls_by_service(history, snapshot)
+    totals = {
+        service: _total(endpoints.values())
+        for service, endpoints in services.items()
+        if any(map(is_failing, endpoints.values()))
+    }
+    for service in sorted(totals, key=lambda name: -totals[name].errors / totals[name].count):
+        failing = {name: calls for name, calls in services[service].items() if is_failing(calls)}
+        failing_total = _total(failing.values())
+        if is_failing(totals[service]):
+            problem = _describe_errors(totals[service], service)
+            problem += f": the errors come from {format_names(failing)}"
+        else:
+            problem = _describe_errors(failing_total, format_names(failing))
+        command, links = _failed_traces(service, snapshot)
+        yield Finding(
+            "error_rate",
+            "critical" if failing_total.errors >= ERRORS_CRITICAL else "warning",
+            "service",
+            service,
+            problem,
+            f"check the failed traces for the cause: `{command}`",
+            since=min(_since(history[name], is_failing) for name in failing),
+            links=links,
+        )
+
+
+def _latest_calls_by_service(
+    history: dict[str, Series], snapshot: ClusterSnapshot
+) -> dict[str, dict[str, CallStatistics]]:
+    """Return the latest calls to each route, and to each endpoint of a known service."""
+    registered = {each.service for each in snapshot.services}
     services: dict[str, dict[str, CallStatistics]] = {}
     for name, series in sorted(history.items()):
         is_route = name in snapshot.calls.routes
         service = name.partition(" ")[0] if is_route else service_of(name)
         if is_route or service in registered:
             services.setdefault(service, {})[name] = latest(series, snapshot.time, CALLS_MIN)
-    failing = {
-        service: names
-        for service, endpoints in services.items()
-        if (names := [name for name, calls in endpoints.items() if _is_failing(calls, rate)])
-    }
-    totals = {service: _total(services[service].values()) for service in failing}
-    for service in sorted(failing, key=lambda name: -totals[name].errors / totals[name].count):
-        names = failing[service]
-        calls = _total(services[service][name] for name in names)
-        if _is_failing(totals[service], rate):
-            problem = _describe_errors(totals[service], service)
-            problem += f": the errors come from {format_names(names)}"
-        else:
-            problem = _describe_errors(calls, format_names(names))
-        # A web application that hasn't announced a service has no page, and no spans by its name.
-        is_listed = service in registered
-        query = f"&service={quote(service)}" * is_listed
-        traces = FindingLink("Failed traces", f"#/traces?errors=1{query}")
-        command = "microos traces --failed" + f" --service {service}" * is_listed
-        yield Finding(
-            "error_rate",
-            "critical" if calls.errors >= ERRORS_CRITICAL else "warning",
-            "service",
-            service,
-            problem,
-            f"check the failed traces for the cause: `{command}`",
-            min(_since(history[name], partial(_is_failing, rate=rate)) for name in names),
-            (traces, subject_link("service", service)) if is_listed else (traces,),
-        )
+    return services
+
+
+def _failed_traces(service: str, snapshot: ClusterSnapshot) -> tuple[str, tuple[FindingLink, ...]]:
+    """Return the command and the console links that lead to a service's failed traces."""
+    # A web application that hasn't announced a service has no page, and no spans by its name.
+    if all(each.service != service for each in snapshot.services):
+        return "microos traces --failed", (FindingLink("Failed traces", "#/traces?errors=1"),)
+    traces = FindingLink("Failed traces", f"#/traces?errors=1&service={quote(service)}")
+    return f"microos traces --failed --service {service}", (
+        traces,
+        subject_link("service", service),
+    )
 
 
 def _is_failing(calls: CallStatistics, rate: float) -> bool:
@@ -183,73 +202,108 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     Comparing medians would flag an instance that happened to get a few expensive calls. Callers
     measure the latency, so only instances in the same region are siblings.
     """
-    regions = {
-        node.name: region_of(node.advert.zone) if "/" in node.advert.zone else ""
-        for node in snapshot.nodes
-        if node.state != "dead"
-    }
-    warm = {
-        node.name: node.ready_since + WARM_UP_TIME
-        for node in snapshot.nodes
-        if node.state != "dead"
-    }
-    siblings: dict[tuple[str, str], dict[str, Series]] = {}
-    for key, series in sorted(snapshot.calls.instances.items()):
-        service, _, name = key.partition("@")
-        if name in regions and any(each.service == service for each in snapshot.services):
-            siblings.setdefault((service, regions[name]), {})[name] = series
-    for (service, _), instances in siblings.items():
-        calls = {name: latest(each, snapshot.time, CALLS_MIN) for name, each in instances.items()}
-        tails = {n: c.durations.quantile(0.9) for n, c in calls.items() if c.count >= CALLS_MIN}
+    live = {node.name: node for node in snapshot.nodes if node.state != "dead"}
+    for (service, _), instances in _sibling_groups(live, snapshot).items():
+        tails = _tail_latencies(instances, snapshot.time)
         for name, series in instances.items():
             # A cold process is slow, and so was its predecessor of the same name as it shut down.
             # Callers then avoid the instance, so those few calls would decide for up to a minute.
-            judged = {begin: point for begin, point in series.items() if begin >= warm[name]}
-            own = latest(judged, snapshot.time, SLOW_CALLS_MIN)
-            others = [tail for other, tail in tails.items() if other != name]
-            if own.count < SLOW_CALLS_MIN or not others:
+            warm_at = live[name].ready_since + WARM_UP_TIME
+            judged = {begin: point for begin, point in series.items() if begin >= warm_at}
+            calls = latest(judged, snapshot.time, SLOW_CALLS_MIN)
+            sibling_tails = [tail for other, tail in tails.items() if other != name]
+            if calls.count < SLOW_CALLS_MIN or not sibling_tails:
                 continue
-            typical, usual = own.durations.quantile(0.5), median_low(others)
-            limit = max(snapshot.thresholds.slow_factor * usual, usual + SLOW_MARGIN)
-            if typical > limit:
-                filters = f"service={quote(service)}&node={quote(name)}&min_ms={500 * typical:.0f}"
-                traces = FindingLink("Slow traces", f"#/traces?{filters}")
-                yield Finding(
-                    "slow_instance",
-                    "warning",
-                    "service",
-                    service,
-                    f"{service} is slow on {name}: calls typically take {1000 * typical:.0f} ms, "
-                    f"while 90% take less than {max(1, 1000 * usual):.0f} ms on its siblings",
-                    f"check the CPU, the logs and the dependencies of {name}, or restart it",
-                    _since(judged, partial(_is_slow, limit=limit)),
-                    (traces, subject_link("service", service), subject_link("node", name)),
-                )
+            median = calls.durations.quantile(0.5)
+            sibling_tail = median_low(sibling_tails)
+            limit = max(snapshot.thresholds.slow_factor * sibling_tail, sibling_tail + SLOW_MARGIN)
+            if median > limit:
+                since = _since(judged, partial(_is_slow, limit=limit))
+                yield _slow_instance_finding(service, name, median, sibling_tail, since)
+
+
+def _sibling_groups(
+    live: dict[str, NodeSnapshot], snapshot: ClusterSnapshot
+) -> dict[tuple[str, str], dict[str, Series]]:
+    """Return the attempts sent to each live instance, by service and region, then by node name."""
+    registered = {each.service for each in snapshot.services}
+    groups: dict[tuple[str, str], dict[str, Series]] = {}
+    for instance, series in sorted(snapshot.calls.instances.items()):
+        service, _, name = instance.partition("@")
+        if name in live and service in registered:
+            zone = live[name].advert.zone
+            region = region_of(zone) if "/" in zone else ""
+            groups.setdefault((service, region), {})[name] = series
+    return groups
+
+
+def _tail_latencies(instances: dict[str, Series], now: float) -> dict[str, float]:
+    """Return the 90th percentile of each instance that has had enough calls."""
+    tails = {}
+    for name, series in instances.items():
+        calls = latest(series, now, CALLS_MIN)
+        if calls.count >= CALLS_MIN:
+            tails[name] = calls.durations.quantile(0.9)
+    return tails
+
+
+def _slow_instance_finding(
+    service: str, node: str, median: float, sibling_tail: float, since: float
+) -> Finding:
+    median_ms = 1000 * median
+    filters = f"service={quote(service)}&node={quote(node)}&min_ms={median_ms / 2:.0f}"
+    traces = FindingLink("Slow traces", f"#/traces?{filters}")
+    return Finding(
+        "slow_instance",
+        "warning",
+        "service",
+        service,
+        f"{service} is slow on {node}: calls typically take {median_ms:.0f} ms, "
+        f"while 90% take less than {max(1, 1000 * sibling_tail):.0f} ms on its siblings",
+        f"check the CPU, the logs and the dependencies of {node}, or restart it",
+        since,
+        links=(traces, subject_link("service", service), subject_link("node", node)),
+    )
+
+
+class _OpenCircuit(NamedTuple):
+    endpoint: str
+    instance: str
+    caller: str
+    age: float
+
+
+def _open_circuits(snapshot: ClusterSnapshot) -> dict[str, list[_OpenCircuit]]:
+    """Return the open circuits to the live instances of each known service."""
+    names = {node.node_id: node.name for node in snapshot.nodes if node.state != "dead"}
+    circuits: dict[str, list[_OpenCircuit]] = {each.service: [] for each in snapshot.services}
+    for caller in snapshot.nodes:
+        for endpoint, node_id, age in caller.symptoms.circuits:
+            service = service_of(endpoint)
+            if node_id in names and service in circuits:
+                circuits[service].append(_OpenCircuit(endpoint, names[node_id], caller.name, age))
+    return circuits
 
 
 def _check_circuits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    names = {node.node_id: node.name for node in snapshot.nodes if node.state != "dead"}
-    found: dict[str, list[tuple[str, str, str, float]]] = {e.service: [] for e in snapshot.services}
-    for caller in snapshot.nodes:
-        for endpoint, node_id, age in caller.symptoms.circuits:
-            if node_id in names and service_of(endpoint) in found:
-                found[service_of(endpoint)].append((endpoint, names[node_id], caller.name, age))
-    for service, circuits in found.items():
-        if circuits:
-            *columns, ages = zip(*circuits, strict=True)
-            endpoints, instances, callers = (sorted(set(column)) for column in columns)
-            yield Finding(
-                "open_circuit",
-                "warning",
-                "service",
-                service,
-                f"circuit open for {format_names(endpoints)} on {format_names(instances)}: calls "
-                f"from {format_names(callers)} timed out or were shed",
-                f"check whether {format_names(instances)} is overloaded or stuck; the circuit "
-                "closes once trial calls succeed",
-                snapshot.time - max(ages),
-                (subject_link("service", service), subject_link("node", instances[0])),
-            )
+    for service, circuits in _open_circuits(snapshot).items():
+        if not circuits:
+            continue
+        endpoints = sorted({circuit.endpoint for circuit in circuits})
+        instances = sorted({circuit.instance for circuit in circuits})
+        callers = sorted({circuit.caller for circuit in circuits})
+        yield Finding(
+            "open_circuit",
+            "warning",
+            "service",
+            service,
+            f"circuit open for {format_names(endpoints)} on {format_names(instances)}: calls "
+            f"from {format_names(callers)} timed out or were shed",
+            f"check whether {format_names(instances)} is overloaded or stuck; the circuit "
+            "closes once trial calls succeed",
+            since=snapshot.time - max(circuit.age for circuit in circuits),
+            links=(subject_link("service", service), subject_link("node", instances[0])),
+        )
 
 
 SERVICE_RULES = (

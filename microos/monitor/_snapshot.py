@@ -186,161 +186,227 @@ async def take_snapshot(
         timeout: Seconds after which a node is considered unresponsive.
         earlier: A snapshot from some seconds ago, if there is one.
     """
-    kernel = node.kernel
-    clock = kernel.runtime.clock
-    started_at, settled = clock.wall(), _settled_nodes(kernel)
-    deadline = clock.now() + timeout + DEADLINE_MARGIN
-    fields: dict[str, Any] = {}
-    unknown: dict[str, str] = {}
-    reports: dict[str, UsageAndSymptoms] = {}
-    ended = started_at
+    return await _SnapshotReader(node, timeout, earlier).read()
 
-    async def read_nodes() -> None:
-        nonlocal ended
-        responses, _ = await node.reports.symptoms_query.collect(b"", timeout)
-        reports.update(responses)
-        ended = clock.wall()
 
-    async def read_calls() -> None:
-        history = await node.history.read(timeout=timeout)
-        with trio.CancelScope(shield=True):  # A hung node may have used up the time.
-            fields["calls"] = await kernel.runtime.work(lambda: recent_calls(history))
+class _SnapshotReader:
+    """Takes one snapshot. Each read stores its results immediately, so a timeout spares them."""
 
-    async def current_groups() -> tuple[GroupInfo, ...]:
-        # Hiding the groups whose topics the caller can't read would give a false all-clear.
-        groups = fields["groups"] = tuple(await node.events.all_groups())
-        return groups
+    def __init__(
+        self, node: HealthSources, timeout: float, earlier: ClusterSnapshot | None
+    ) -> None:
+        self._node = node
+        self._kernel = node.kernel
+        self._clock = node.kernel.runtime.clock
+        self._timeout = timeout
+        self._earlier = earlier
+        self._started_at = self._clock.wall()
+        self._responded_at = self._started_at
+        self._deadline = self._clock.now() + timeout + DEADLINE_MARGIN
+        self._reports: dict[str, UsageAndSymptoms] = {}
+        self._fields: dict[str, Any] = {}
+        """The fields of `ClusterSnapshot` that have been read. The rest keep their defaults."""
+        self._unknown: dict[str, str] = {}
 
-    async def read_groups() -> None:
-        groups = await current_groups()
-        overdue = started_at - kernel.settings.monitor.consumer_delay
-        if earlier is not None:
-            fields["earlier_groups"] = earlier.time, earlier.groups
-        elif any(group.lag and group.oldest < overdue for group in groups):
-            fields["earlier_groups"] = clock.wall(), groups
-            await clock.sleep_until(clock.now() + timeout / 2)
-            await current_groups()
+    async def read(self) -> ClusterSnapshot:
+        settled = _settled_nodes(self._kernel)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._try_reading, "the nodes", self._read_nodes)
+            nursery.start_soon(self._try_reading, "recent calls", self._read_calls)
+            nursery.start_soon(self._try_reading, "the consumer groups", self._read_groups)
+            nursery.start_soon(self._try_reading, "the tasks", self._read_tasks)
+            nursery.start_soon(self._try_reading, "the durable buckets", self._read_durable)
+            nursery.start_soon(self._try_reading, "the health checks", self._read_checks)
+        # Nodes that joined or left in the meantime would otherwise look unready or unresponsive.
+        settled &= _settled_nodes(self._kernel)
+        return self._assemble(settled)
 
-    async def read_tasks() -> None:
-        if not kernel.log.has_leader:
-            return
-        tasks = fields["tasks"] = await node.task_inspector.summarize_all(timeout)
-        overdue = started_at - kernel.settings.monitor.consumer_delay
-        if earlier is not None:
-            fields["earlier_tasks"] = earlier.tasks
-        elif any(each.queued and each.queued_since < overdue for each in tasks.counts):
-            fields["earlier_tasks"] = tasks
-            await clock.sleep_until(clock.now() + timeout / 2)
-            fields["tasks"] = await node.task_inspector.summarize_all(timeout)
+    # Remote reads.
 
-    async def read_durable() -> None:
-        if kernel.log.has_leader:
-            usage = fields["durable"] = await node.kv.durable_usage(timeout=timeout)
-            fields["unmoved_buckets"] = tuple(filter(node.buckets.is_external, usage.buckets))
-
-    async def read_checks() -> None:
-        fields["checks"] = tuple((await node.reports.failing_checks(timeout)).checks)
-
-    async def read(what: str, reader: Callable[[], Awaitable[None]]) -> None:
-        unknown[what] = f"no response within {timeout:g} s"
+    async def _try_reading(self, subject: str, reader: Callable[[], Awaitable[None]]) -> None:
+        # A timeout leaves the block without an exception, so it is recorded in advance.
+        self._unknown[subject] = f"no response within {self._timeout:g} s"
         try:
-            with clock.timeout_at(deadline):
+            with self._clock.timeout_at(self._deadline):
                 await reader()
-                del unknown[what]
+                del self._unknown[subject]
         except MicroosError as error:
-            unknown[what] = str(error)
+            self._unknown[subject] = str(error)
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(read, "the nodes", read_nodes)
-        nursery.start_soon(read, "recent calls", read_calls)
-        nursery.start_soon(read, "the consumer groups", read_groups)
-        nursery.start_soon(read, "the tasks", read_tasks)
-        nursery.start_soon(read, "the durable buckets", read_durable)
-        nursery.start_soon(read, "the health checks", read_checks)
+    async def _read_nodes(self) -> None:
+        responses, _ = await self._node.reports.symptoms_query.collect(b"", self._timeout)
+        self._reports.update(responses)
+        self._responded_at = self._clock.wall()
 
-    owners: set[NodeId] = set()
-    try:
-        ring, _ = node.kernel.ring.current()
-        store = node.kv.statistics()
-        fields["under_replicated"], fields["is_paused"] = store.under_replicated, bool(ring.paused)
-        owners = {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
-    except MicroosError as error:
-        unknown["the KV store"] = str(error)
-    # Nodes that joined or left in the meantime would otherwise look unready or unresponsive.
-    settled &= _settled_nodes(kernel)
-    booted = clock.wall() - clock.now()
-    nodes = [
-        _node_snapshot(member, reports.get(member.name), owners, (started_at, ended), booted)
-        for member in listed_members(kernel.members.all())
-        if member.node_id in settled
-    ]
-    # After disaster recovery, the lost replica owners are missing from the member list, so only
-    # the inventory may still know their names.
-    outages = node.inventory.outages()
-    names = {outage.node_id: outage.name for outage in outages}
-    lost = RingAdvert(participate=True, durable=True)
-    unlisted = owners - {member.node_id for member in kernel.members.all()}
-    nodes += [
-        NodeSnapshot(names.get(owner, owner), "", "dead", lost, True, node_id=owner)
-        for owner in sorted(unlisted)
-    ]
-    since, loss = started_at - RECENT_WINDOW, node.kv.last_loss()
-    crashes: dict[str, list[float]] = {}
-    for change in node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX):
-        if change.crashed:
-            crashes.setdefault(change.service, []).append(change.time)
-    return ClusterSnapshot(
-        kernel.statistics(),
-        tuple(nodes),
-        time=clock.wall(),
-        locks=() if kernel.log.is_stale else tuple(node.lease_ages.usage()),
-        lock_settings=kernel.settings.sync,
-        thresholds=kernel.settings.monitor,
-        services=node.reports.services(),
-        has_tokens=bool(node.auth.cluster.machines()),
-        has_secret=kernel.settings.secret is not None,
-        cluster_label=kernel.settings.cluster,
-        crashes=crashes,
-        changing=frozenset(m.name for m in kernel.members.all() if _is_changing(m, clock)),
-        loss=loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
-        unknown=dict(sorted(unknown.items())),
-        outages=outages,
-        **fields,
-    )
+    async def _read_calls(self) -> None:
+        history = await self._node.history.read(timeout=self._timeout)
+        with trio.CancelScope(shield=True):  # A hung node may have used up the time.
+            self._fields["calls"] = await self._kernel.runtime.work(lambda: recent_calls(history))
+
+    async def _read_groups(self) -> None:
+        # Hiding the groups whose topics the caller can't read would give a false all-clear.
+        groups = tuple(await self._node.events.all_groups())
+        self._fields["groups"] = groups
+        if self._earlier is not None:
+            self._fields["earlier_groups"] = self._earlier.time, self._earlier.groups
+        elif any(group.lag and self._is_overdue(group.oldest) for group in groups):
+            self._fields["earlier_groups"] = self._clock.wall(), groups
+            await self._wait_for_trend()
+            self._fields["groups"] = tuple(await self._node.events.all_groups())
+
+    async def _read_tasks(self) -> None:
+        if not self._kernel.log.has_leader:
+            return
+        tasks = await self._node.task_inspector.summarize_all(self._timeout)
+        self._fields["tasks"] = tasks
+        if self._earlier is not None:
+            self._fields["earlier_tasks"] = self._earlier.tasks
+        elif any(each.queued and self._is_overdue(each.queued_since) for each in tasks.counts):
+            self._fields["earlier_tasks"] = tasks
+            await self._wait_for_trend()
+            self._fields["tasks"] = await self._node.task_inspector.summarize_all(self._timeout)
+
+    def _is_overdue(self, waiting_since: float) -> bool:
+        return waiting_since < self._started_at - self._kernel.settings.monitor.consumer_delay
+
+    async def _wait_for_trend(self) -> None:
+        """Pause before a second reading, because one alone can't show that a backlog shrinks."""
+        await self._clock.sleep_until(self._clock.now() + self._timeout / 2)
+
+    async def _read_durable(self) -> None:
+        if self._kernel.log.has_leader:
+            usage = await self._node.kv.durable_usage(timeout=self._timeout)
+            self._fields["durable"] = usage
+            unmoved = filter(self._node.buckets.is_external, usage.buckets)
+            self._fields["unmoved_buckets"] = tuple(unmoved)
+
+    async def _read_checks(self) -> None:
+        failing = await self._node.reports.failing_checks(self._timeout)
+        self._fields["checks"] = tuple(failing.checks)
+
+    # Local state.
+
+    def _assemble(self, settled: set[NodeId]) -> ClusterSnapshot:
+        """Add this node's own knowledge to the remote reads. Only `settled` members are listed."""
+        node = self._node
+        kernel = self._kernel
+        members = kernel.members.all()
+        owners = self._read_ring()
+        outages = node.inventory.outages()
+        nodes = [
+            self._describe_member(member, owners)
+            for member in listed_members(members)
+            if member.node_id in settled
+        ]
+        unlisted_owners = owners - {member.node_id for member in members}
+        nodes += _describe_lost_owners(unlisted_owners, outages)
+        return ClusterSnapshot(
+            kernel.statistics(),
+            tuple(nodes),
+            time=self._clock.wall(),
+            locks=() if kernel.log.is_stale else tuple(node.lease_ages.usage()),
+            lock_settings=kernel.settings.sync,
+            thresholds=kernel.settings.monitor,
+            services=node.reports.services(),
+            has_tokens=bool(node.auth.cluster.machines()),
+            has_secret=kernel.settings.secret is not None,
+            cluster_label=kernel.settings.cluster,
+            crashes=self._recent_crashes(),
+            changing=frozenset(each.name for each in members if _is_changing(each, self._clock)),
+            loss=self._recent_loss(),
+            unknown=dict(sorted(self._unknown.items())),
+            outages=outages,
+            **self._fields,
+        )
+
+    def _read_ring(self) -> set[NodeId]:
+        """Record the state of replication, and return the IDs of the replica owners."""
+        try:
+            ring, _ = self._kernel.ring.current()
+            store = self._node.kv.statistics()
+        except MicroosError as error:
+            self._unknown["the KV store"] = str(error)
+            return set()
+        self._fields["under_replicated"] = store.under_replicated
+        self._fields["is_paused"] = bool(ring.paused)
+        return {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
+
+    def _describe_member(self, member: GossipMember, owners: set[NodeId]) -> NodeSnapshot:
+        usage, symptoms = self._report_of(member)
+        ahead = self._clock_offset(usage)
+        health = health_of(member)
+        monotonic_to_unix = self._clock.wall() - self._clock.now()
+        return NodeSnapshot(
+            name=member.name,
+            address=str(member.address),
+            state=("alive", "suspect", "dead")[member.state],
+            advert=advert_of(member),
+            owns_keys=member.node_id in owners,
+            usage=usage,
+            ahead=ahead,
+            is_dialable=not member.is_leaf,
+            symptoms=symptoms,
+            node_id=member.node_id,
+            since=monotonic_to_unix + member.since,
+            # The member gossips this time by its own clock.
+            ready_since=health.since - ahead if health.phase == "ready" else inf,
+            may_hold_log=may_hold_log(member),
+        )
+
+    def _report_of(self, member: GossipMember) -> tuple[ResourceUsage | None, Symptoms]:
+        """Return a member's usage and symptoms. A malformed report counts as no response."""
+        if member.name in self._reports:
+            usage, encoded = self._reports[member.name]
+            symptoms = read_symptoms(encoded, is_trusted=not is_untrusted(member.node_id))
+            if symptoms is not None:
+                return usage, symptoms
+        return None, Symptoms()
+
+    def _clock_offset(self, usage: ResourceUsage | None) -> float:
+        """Return by how many seconds a member's clock is certainly ahead, or negative if behind.
+
+        The member read its clock at some point during our query, so a reading within that interval
+        proves nothing. Otherwise, network latency would look like clock skew.
+        """
+        if usage is None or not usage.time:
+            return 0.0
+        nearest_plausible = min(max(usage.time, self._started_at), self._responded_at)
+        return usage.time - nearest_plausible
+
+    def _recent_crashes(self) -> dict[str, list[float]]:
+        since = self._started_at - RECENT_WINDOW
+        changes = self._node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX)
+        crashes: dict[str, list[float]] = {}
+        for change in changes:
+            if change.crashed:
+                crashes.setdefault(change.service, []).append(change.time)
+        return crashes
+
+    def _recent_loss(self) -> DataLoss | None:
+        loss = self._node.kv.last_loss()
+        if loss is not None and self._started_at - loss.time < DATA_LOSS_WINDOW:
+            return loss
+        return None
 
 
-def _node_snapshot(
-    member: GossipMember,
-    report: UsageAndSymptoms | None,
-    owners: set[NodeId],
-    asked: tuple[float, float],
-    booted: float,
-) -> NodeSnapshot:
-    """Return the state of a member.
+def _describe_lost_owners(owners: set[NodeId], outages: tuple[Outage, ...]) -> list[NodeSnapshot]:
+    """Describe replica owners that are missing from the member list, as after disaster recovery.
 
-    Args:
-        asked: The two Unix times between which the member read its clock.
-        booted: The Unix time at which the local monotonic clock read 0.
+    Only the inventory may still know their names.
     """
-    symptoms = report and read_symptoms(report[1], is_trusted=not is_untrusted(member.node_id))
-    usage = report[0] if report and symptoms else None
-    ahead = usage.time - min(max(usage.time, asked[0]), asked[1]) if usage and usage.time else 0.0
-    health = health_of(member)
-    return NodeSnapshot(
-        member.name,
-        str(member.address),
-        ("alive", "suspect", "dead")[member.state],
-        advert_of(member),
-        member.node_id in owners,
-        usage,
-        ahead,
-        not member.is_leaf,
-        symptoms or Symptoms(),
-        member.node_id,
-        booted + member.since,
-        health.since - ahead if health.phase == "ready" else inf,
-        may_hold_log(member),
-    )
+    names = {outage.node_id: outage.name for outage in outages}
+    advert = RingAdvert(participate=True, durable=True)
+    return [
+        NodeSnapshot(
+            names.get(owner, owner),
+            address="",
+            state="dead",
+            advert=advert,
+            owns_keys=True,
+            node_id=owner,
+        )
+        for owner in sorted(owners)
+    ]
 
 
 def _settled_nodes(kernel: Kernel) -> set[NodeId]:

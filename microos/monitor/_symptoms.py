@@ -76,7 +76,8 @@ _decode: Decoder[Symptoms] = Decoder(Symptoms)
 
 def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
     """Return this node's symptoms, without any I/O."""
-    clock, group = kernel.runtime.clock, kernel.log.group
+    clock = kernel.runtime.clock
+    group = kernel.log.group
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
     routes = (item.partition("=") for item in kernel.settings.kv.backends)
     store_memory = 0.0
@@ -84,15 +85,20 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
         with suppress(NoQuorumError):  # The node hasn't started yet.
             store = kv.statistics()
             store_memory = store.bytes_kept / store.bytes_max
+    sync_latency = sync_pending = 0.0
+    if group is not None:
+        sync_latency, sync_pending = group.disk_latency
+    embedded_buckets = tuple(pattern for pattern, _, url in routes if url == "cluster")
     return Symptoms(
-        tuple(routing.open_circuits()[:ITEMS_MAX]),
-        _rejected(kernel)[:ITEMS_MAX],
-        reported_lines(lines, clock.wall()),
-        bool(routing.missing_services(clock.now() - MISSING_WINDOW)),
-        store_memory,
-        *((0.0, 0.0) if group is None else group.disk_latency),
-        tuple(kernel.engines.report())[:ITEMS_MAX],
-        tuple(pattern for pattern, _, url in routes if url == "cluster")[:ITEMS_MAX],
+        circuits=tuple(routing.open_circuits()[:ITEMS_MAX]),
+        rejected=_rejected(kernel)[:ITEMS_MAX],
+        logged=reported_lines(lines, clock.wall()),
+        is_missing_services=bool(routing.missing_services(clock.now() - MISSING_WINDOW)),
+        store_memory=store_memory,
+        sync_latency=sync_latency,
+        sync_pending=sync_pending,
+        engines=tuple(kernel.engines.report())[:ITEMS_MAX],
+        embedded_buckets=embedded_buckets[:ITEMS_MAX],
     )
 
 
@@ -113,15 +119,20 @@ def reported_lines(lines: Iterable[LogLine], now: float) -> tuple[LogLine, ...]:
 
 def _rejected(kernel: Kernel) -> tuple[tuple[str, str, float], ...]:
     """Return the hosts whose token was rejected, or that fail as often as a node retries seeds."""
-    interval, now = kernel.settings.gossip.reconnect_interval, kernel.runtime.clock.now()
-    counts: Counter[tuple[str, str]] = Counter()
-    first: dict[tuple[str, str], float] = {}
+    interval = kernel.settings.gossip.reconnect_interval
+    now = kernel.runtime.clock.now()
+    attempts: Counter[tuple[str, str]] = Counter()
+    first_age: dict[tuple[str, str], float] = {}
     ongoing = set()
-    for time, host, what in kernel.transport.links.reports.rejected:
-        age, is_final = now - time, what in TOKEN_REJECTIONS
-        if age < (TOKEN_WINDOW if is_final else 2 * ATTEMPTS_MIN * interval):
-            first.setdefault((host, what), age)
-            counts[host, what] += 1
-            if is_final or (age < 2 * interval and counts[host, what] >= ATTEMPTS_MIN):
-                ongoing.add((host, what))
-    return tuple((*key, first[key]) for key in sorted(ongoing))
+    for time, host, reason in kernel.transport.links.reports.rejected:
+        age = now - time
+        is_final = reason in TOKEN_REJECTIONS
+        window = TOKEN_WINDOW if is_final else 2 * ATTEMPTS_MIN * interval
+        if age >= window:
+            continue
+        first_age.setdefault((host, reason), age)
+        attempts[host, reason] += 1
+        is_still_trying = age < 2 * interval and attempts[host, reason] >= ATTEMPTS_MIN
+        if is_final or is_still_trying:
+            ongoing.add((host, reason))
+    return tuple((host, reason, first_age[host, reason]) for host, reason in sorted(ongoing))

@@ -11,7 +11,9 @@ from microos.monitor._snapshot import ClusterSnapshot
 from microos.task._summary import TaskCounts
 from microos.task._table import SHARE_OF_FREE_SPACE
 
-QUOTA_WARNING, QUOTA_CRITICAL = 0.9, 0.99
+QUOTA_WARNING = 0.9
+QUOTA_CRITICAL = 0.99
+"""The fractions of its share of the quota at which a function's backlog is reported."""
 
 OVERDUE_TIME = 60.0
 """Seconds by which a tick may be late, which covers the failover of a schedule's instance."""
@@ -120,8 +122,10 @@ def _check_postponed(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_schedules(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """A `stopped` schedule is left to `service_down`, which ends when the service is forgotten."""
     for each in snapshot.tasks.schedules:
+        if each.state != "active":
+            continue
         late = snapshot.tasks.now - each.next_tick
-        if each.state == "active" and late > OVERDUE_TIME:
+        if late > OVERDUE_TIME:
             yield Finding(
                 "schedule_overdue",
                 "warning",
@@ -132,7 +136,7 @@ def _check_schedules(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 each.next_tick,
             )
         ahead = each.last_tick - snapshot.tasks.now
-        if each.state == "active" and ahead > OVERDUE_TIME:
+        if ahead > OVERDUE_TIME:
             yield Finding(
                 "schedule_paused",
                 "warning",
@@ -147,9 +151,11 @@ def _check_schedules(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Compare the largest backlog with the size at which its function would be turned away."""
     tasks = snapshot.tasks
-    left_by_others = tasks.quota - tasks.backlog_size + tasks.largest_size
     if not tasks.largest_size:
         return
+    # A backlog may grow to `SHARE_OF_FREE_SPACE` times the space that it leaves free, so its limit
+    # is the solution of `share = SHARE_OF_FREE_SPACE * (left_by_others - share)`.
+    left_by_others = tasks.quota - tasks.backlog_size + tasks.largest_size
     share = max(1.0, left_by_others * SHARE_OF_FREE_SPACE / (SHARE_OF_FREE_SPACE + 1))
     used = tasks.largest_size / share
     if used > QUOTA_WARNING:

@@ -136,7 +136,8 @@ def _handler_usage(durations: MetricFamily) -> Iterator[HandlerUsage]:
         if not is_internal(endpoint):
             assert isinstance(duration, Distribution)
             totals.setdefault(endpoint, Distribution()).merge(duration)
-            counts[endpoint, CANCELLED if error == "UncertainError" else outcome] += duration.count
+            counted_as = CANCELLED if error == "UncertainError" else outcome
+            counts[endpoint, counted_as] += duration.count
     for endpoint, total in sorted(totals.items()):
         yield HandlerUsage(
             endpoint,
