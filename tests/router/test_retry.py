@@ -278,3 +278,11 @@ def test_the_limits_hold_in_random_sequences_of_errors(
         assert call.now < 10.0
     assert call.attempts - len(call.tries.declined) <= attempts
     assert call.budget.used == call.tries.retries
+
+
+@pytest.mark.parametrize("idempotent", [False, True])
+def test_only_an_idempotent_call_may_run_on_a_second_instance(idempotent: bool) -> None:
+    state = RetryState(Retry(), idempotent=idempotent, deadline=10.0)
+
+    assert state.has_spare_attempt is idempotent
+    assert state.hedge(0.0, RetryBudget()) is idempotent
