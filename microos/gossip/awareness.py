@@ -13,6 +13,7 @@ Source: Lifeguard (arXiv:1707.00788), LHA-Probe. Orleans measures lag the same w
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 LATENESS_MIN = 0.001
 """Timer delays shorter than this many seconds are within timer resolution and are ignored."""
@@ -23,6 +24,11 @@ def lag_floor(lag: float, interval: float, highest: int) -> int:
     # The epsilon keeps floating-point error from rounding a lag of exactly `interval / 4` down to
     # zero.
     return min(highest, int(4.0 * lag / interval + 1e-9))
+
+
+class _LateTimer(NamedTuple):
+    fired_at: float
+    lateness: float
 
 
 class Awareness:
@@ -37,7 +43,7 @@ class Awareness:
         """
         self._highest = score_count - 1
         self._interval = interval
-        self._lateness: deque[tuple[float, float]] = deque()
+        self._late_timers: deque[_LateTimer] = deque()
         self.score = 0
 
     def change(self, by: int) -> None:
@@ -49,15 +55,15 @@ class Awareness:
         if lateness < LATENESS_MIN:
             return
         # Sliding-window maximum: an older, smaller sample can never be the maximum again.
-        while self._lateness and self._lateness[-1][1] <= lateness:
-            self._lateness.pop()
-        self._lateness.append((now, lateness))
+        while self._late_timers and self._late_timers[-1].lateness <= lateness:
+            self._late_timers.pop()
+        self._late_timers.append(_LateTimer(now, lateness))
 
     def lag(self, now: float) -> float:
         """Return the longest timer delay in the last three probe intervals, in seconds."""
-        while self._lateness and self._lateness[0][0] < now - 3.0 * self._interval:
-            self._lateness.popleft()
-        return self._lateness[0][1] if self._lateness else 0.0
+        while self._late_timers and self._late_timers[0].fired_at < now - 3.0 * self._interval:
+            self._late_timers.popleft()
+        return self._late_timers[0].lateness if self._late_timers else 0.0
 
     def effective_score(self, now: float) -> int:
         """Return the score that scales timeouts, taking event loop lag into account."""
@@ -66,5 +72,5 @@ class Awareness:
     def check(self) -> None:
         """Assert the invariants."""
         assert 0 <= self.score <= self._highest
-        ordered = [lateness for _, lateness in self._lateness]
+        ordered = [lateness for _, lateness in self._late_timers]
         assert ordered == sorted(ordered, reverse=True)

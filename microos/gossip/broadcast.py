@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from microos._base import limits
 
@@ -37,17 +38,29 @@ def pack(parts: Sequence[bytes]) -> bytes:
     """Join messages that are already encoded into one MessagePack array."""
     count = len(parts)
     assert 0 < count <= MESSAGES_MAX
-    header = bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
+    if count < 16:
+        header = bytes([0x90 | count])  # MessagePack's "fixarray".
+    else:
+        header = b"\xdc" + count.to_bytes(2, "big")  # MessagePack's "array 16".
     return header + b"".join(parts)
+
+
+class _Item(NamedTuple):
+    """A queued update's sort key: least transmitted first, then largest, then newest."""
+
+    transmissions: int
+    minus_size: int
+    minus_number: int
+    subject: Subject
 
 
 class BroadcastQueue:
     """Pending broadcasts, least transmitted first."""
 
     def __init__(self) -> None:
-        self._items: dict[Subject, tuple[int, int, int, Subject]] = {}
-        self._order: list[tuple[int, int, int, Subject]] = []
-        """Sorted (transmissions, -size, -number, subject) tuples."""
+        self._items: dict[Subject, _Item] = {}
+        self._order: list[_Item] = []
+        """The same items, sorted."""
         self._data: dict[Subject, bytes] = {}
         self._number = 0
         self.size = 0
@@ -59,13 +72,13 @@ class BroadcastQueue:
     @property
     def has_fresh(self) -> bool:
         """Whether the queue holds an item that has never been sent."""
-        return bool(self._order) and self._order[0][0] == 0
+        return bool(self._order) and self._order[0].transmissions == 0
 
     def put(self, subject: Subject, data: bytes) -> None:
         """Queue an encoded message, replacing any earlier one about `subject`."""
         self.discard(subject)
         self._number += 1
-        item = (0, -len(data), -self._number, subject)
+        item = _Item(0, -len(data), -self._number, subject)
         self._items[subject] = item
         self._data[subject] = data
         self.size += len(data)
@@ -97,37 +110,42 @@ class BroadcastQueue:
         indexes: list[int] = []
         index = 0
         while index < len(self._order) and len(indexes) < count:
-            sends = self._order[index][0]
+            tier = self._order[index].transmissions
             # Each tier is sorted by descending size, so the first item that fits is the largest.
-            index = bisect_left(self._order, (sends, -room), index)
-            if index == len(self._order) or self._order[index][0] != sends:
-                continue
+            index = bisect_left(self._order, (tier, -room), lo=index)
+            if index == len(self._order):
+                break
+            item = self._order[index]
+            if item.transmissions != tier:
+                continue  # Nothing fits in that tier, and we are now at the start of the next.
             indexes.append(index)
-            room += self._order[index][1]
+            room -= len(self._data[item.subject])
             index += 1
-        return self._sent(indexes, limit, copies)
+        return self._transmit(indexes, limit, copies)
 
-    def _sent(self, indexes: list[int], limit: int, copies: int) -> list[bytes]:
+    def _transmit(self, indexes: list[int], limit: int, copies: int) -> list[bytes]:
+        """Return the messages at `indexes`, and move each to a higher tier or drop it."""
+        # Take them all out before putting any back, which would shift the other indexes.
         items = [self._order[index] for index in indexes]
         for index in reversed(indexes):
             del self._order[index]
-        out = []
-        for sends, size, number, subject in items:
-            out.append(self._data[subject])
-            if sends + copies < limit:
-                item = (sends + copies, size, number, subject)
+
+        messages = []
+        for transmissions, minus_size, minus_number, subject in items:
+            messages.append(self._data[subject])
+            if transmissions + copies < limit:
+                item = _Item(transmissions + copies, minus_size, minus_number, subject)
                 self._items[subject] = item
                 insort(self._order, item)
             else:
                 del self._items[subject]
                 self.size -= len(self._data.pop(subject))
-        return out
+        return messages
 
     def check(self) -> None:
         """Assert that the queue is sorted, has one item per subject, and has the right size."""
         assert self._order == sorted(self._items.values())
-        assert list(self._data) == [s for s in self._data if s in self._items]
-        assert len(self._data) == len(self._items)
+        assert self._data.keys() == self._items.keys()
         assert self.size == sum(map(len, self._data.values()))
-        for _, size, _, subject in self._order:
-            assert -size == len(self._data[subject])
+        for item in self._order:
+            assert -item.minus_size == len(self._data[item.subject])

@@ -36,7 +36,14 @@ from microos.errors import LimitError, RejectedError
 from microos.gossip import diagnostics
 from microos.gossip.exchange import StateExchange
 from microos.gossip.leaving import GracefulLeave
-from microos.gossip.members import CLIENT, GossipMember, LocalMember, MemberFile, MemberState
+from microos.gossip.members import (
+    CLIENT,
+    GossipMember,
+    LocalMember,
+    MemberFile,
+    MemberState,
+    StoredUserState,
+)
 from microos.gossip.messages import (
     STATE_KINDS,
     AliveUpdate,
@@ -51,6 +58,7 @@ from microos.gossip.messages import (
     JoinRejection,
     LeftUpdate,
     LinkClosed,
+    LinkMessage,
     LinkPacket,
     Message,
     OpenLink,
@@ -156,8 +164,8 @@ class Gossip:
             BucketRecords: self._exchange.on_bucket_records,
             RecordPull: self._pulls.on_record_pull,
             RecordPart: self._pulls.on_record_part,
-            OpenLink: lambda *_: None,
-            LinkPacket: lambda packet, by, _, now: self.receive_batch(packet.messages, by, now),
+            OpenLink: lambda *_: None,  # Its only purpose was to make the peer's driver dial us.
+            LinkPacket: self._on_link_packet,
             JoinRejection: self._exchange.on_join_rejection,
         }
         self._start(now)
@@ -182,11 +190,24 @@ class Gossip:
         elif sender.node_id is None or sender.node_id == self._state.me.node_id:
             self._state.out.emit(diagnostics.GossipDropped("sender"))
         else:
-            self._detect_stall(now)
-            put_bounded(self._state.linked, sender.node_id, sender.boot)
-            self._on_link[type(message)](message, sender, sender.node_id, now)
-            if (entry := self._state.table.boots.get(sender.boot)) is not None:
-                entry.heard_at = now
+            self._receive_on_link(message, sender, sender.node_id, now)
+
+    def _receive_on_link(
+        self, message: LinkMessage, sender: GossipSender, node_id: NodeId, now: float
+    ) -> None:
+        self._detect_stall(now)
+        put_bounded(self._state.linked, node_id, sender.boot)
+        handler = self._on_link[type(message)]
+        handler(message, sender, node_id, now)
+        # Look the sender up only now, because this message may have introduced it.
+        entry = self._state.table.boots.get(sender.boot)
+        if entry is not None:
+            entry.heard_at = now
+
+    def _on_link_packet(
+        self, packet: LinkPacket, sender: GossipSender, node_id: NodeId, now: float
+    ) -> None:
+        self.receive_batch(packet.messages, sender, now)
 
     def receive_batch(
         self, messages: Iterable[DatagramMessage], sender: GossipSender, now: float
@@ -213,11 +234,11 @@ class Gossip:
                     digest = message.digest
                 case DeadNotice():
                     self._updates.on_dead_notice(message, sender, now)
-                case _ if self._updates.accepts(message, sender):
-                    update = self._updates.clamp_leap(message, sender, now)
-                    self._updates.on_update(update, sender, now)
                 case _:
-                    pass
+                    if self._updates.accepts(message, sender):
+                        update = self._updates.clamp_leap(message, sender, now)
+                        self._updates.on_update(update, sender, now)
+        # Compare digests last, after the updates in the same datagram have been applied.
         self._check_sender(sender, digest, now)
 
     def wake(self, now: float) -> None:
@@ -225,7 +246,8 @@ class Gossip:
         self._state.awareness.add_lateness(now - self._state.timers.deadline, now)
         self._detect_stall(now)
         while (key := self._state.timers.pop(now)) is not None:
-            self._on_timer[key[0]](key[1], now)
+            kind, subject = key
+            self._on_timer[kind](subject, now)
 
     @property
     def deadline(self) -> float:
@@ -299,18 +321,24 @@ class Gossip:
                 "node",
                 reason="size",
             )
-        hash = record_hash(record, self._state.signer)
-        if hash == self._state.me.body_hash and record == self._state.me.body:
+        state = self._state
+        me = state.me
+        hash = record_hash(record, state.signer)
+        if hash == me.body_hash and record == me.body:
             return
-        if is_serving and self._state.me.is_leaf:
-            self._state.me.labels = self._state.me.labels | {CLIENT: ""}
-            self._state.table.changed(self._state.me)
-        self._state.table.set_record(self._state.me, bytes(record), hash)
-        self._state.me.announced_hash, self._state.me.announced_size = hash, len(record)
-        if self._state.has_left:
-            self._state.table.changed(self._state.me)
+
+        if is_serving and me.is_leaf:
+            # Don't modify the labels in place, because earlier snapshots of this member share them.
+            me.labels = me.labels | {CLIENT: ""}
+            state.table.changed(me)
+        state.table.set_record(me, bytes(record), hash)
+        me.announced_hash = hash
+        me.announced_size = len(record)
+        if state.has_left:
+            # Announcing the record would rejoin the cluster, so it has to wait for `join`.
+            state.table.changed(me)
         else:
-            self._state.raise_incarnation(self._state.me.incarnation + 1, now)
+            state.raise_incarnation(me.incarnation + 1, now)
 
     def supersede(self, incarnation: int, now: float) -> None:
         """Raise this node's incarnation above one that it used in a previous run."""
@@ -334,18 +362,21 @@ class Gossip:
                 f"{limits.USER_STATE_MAX} bytes",
                 reason="size",
             )
-        version, old, _ = self._state.me.states.get(kind, (0, None, b""))
-        if body == old:
+        me = self._state.me
+        stored = me.states.get(kind)
+        if stored is not None and stored.body == body:
             return
-        update = self._state.signed(UserState(self._state.me.boot, kind, version + 1, bytes(body)))
-        self._state.me.states[kind] = (update.version, update.body, update.signature)
-        self._state.table.changed(self._state.me)
-        self._state.broadcast(("state", self._state.me.node_id, str(kind)), update, now)
+        version = me.state_version(kind) + 1
+        update = self._state.signed(UserState(me.boot, kind, version, bytes(body)))
+        me.states[kind] = StoredUserState(version, update.body, update.signature)
+        self._state.table.changed(me)
+        self._state.broadcast(("state", me.node_id, str(kind)), update, now)
 
     def set_cluster(self, hash: int, now: float) -> None:
         """Set the 32-bit hash of the cluster ID, or 0 if the ID isn't known yet."""
         assert 0 <= hash < 1 << 32
-        self._state.cluster, self._state.cluster_from = hash, None
+        self._state.cluster = hash
+        self._state.cluster_from = None
         self._state.foreign.clear()
 
     def forget(self, node_id: NodeId, now: float) -> None:
@@ -361,9 +392,8 @@ class Gossip:
                 "`members`",
                 reason="bad_request",
             )
-        self._updates.on_update(
-            LeftUpdate(node_id, entry.incarnation, 0.0, self._state.me.node_id), None, now
-        )
+        update = LeftUpdate(node_id, entry.incarnation, age=0.0, by=self._state.me.node_id)
+        self._updates.on_dead_or_left(update, sender=None, now=now)
 
     def members(self) -> tuple[GossipMember, ...]:
         """Return all known members, including this node, sorted by node ID.
@@ -374,15 +404,14 @@ class Gossip:
 
     def last_heard(self) -> dict[NodeId, float]:
         """Return when this node last heard from each of the other members. Cost: O(n)."""
-        me = self._state.me
-        return {e.node_id: e.heard_at for e in self._state.table.entries.values() if e is not me}
+        return {entry.node_id: entry.heard_at for entry in self._state.other_entries()}
 
     def probed_regularly(self) -> list[NodeId]:
         """Return the members that this node probes in every round. Cost: O(n)."""
         state = self._state
         if state.me.is_leaf or state.blocked_peers():
             return []
-        return [e.node_id for e in state.table.live_entries() if e is not state.me]
+        return [entry.node_id for entry in state.table.live_entries() if entry is not state.me]
 
     def anchors(self, leaf_id: NodeId) -> list[NodeId]:
         """Return the nodes to which a leaf keeps links."""
@@ -398,51 +427,61 @@ class Gossip:
         }
 
     def _on_dial_completed(self, result: DialCompleted, now: float) -> None:
+        """Treat a dial's result as evidence about the members at its address, whoever dialed."""
+        state = self._state
         address = result.address
         for purpose in ("join", "probe", "evidence"):
-            self._state.dialing.pop((address, purpose), None)
-        joining = address in self._state.joining
-        self._state.joining.pop(address, None)
-        if joining:
-            self._state.record_join_outcome(address, JoinOutcome(result.outcome, result.node_id))
+            state.dialing.pop((address, purpose), None)
+        is_joining = address in state.joining
+        if is_joining:
+            del state.joining[address]
+            state.record_join_outcome(address, JoinOutcome(result.outcome, result.node_id))
+
         match result.outcome:
             case "ok":
-                self._on_dial_ok(result, joining, now)
+                self._on_dial_ok(result, now, is_joining=is_joining)
             case "refused" | "reset" | "rejected:other":
-                for entry in self._state.others_at(address):
+                for entry in state.others_at(address):
+                    # If the member itself rejected the connection, it is evidently running.
                     if entry.node_id != result.node_id:
                         self._prober.connection_refused(entry, now)
             case "timeout":
-                for entry in self._state.others_at(address):
+                for entry in state.others_at(address):
                     self._prober.dial_timed_out(entry, now)
             case _:
                 pass
 
-    def _on_dial_ok(self, result: DialCompleted, joining: bool, now: float) -> None:
-        node, boot = result.node_id, result.boot
-        if node is None or boot is None:
+    def _on_dial_ok(self, result: DialCompleted, now: float, *, is_joining: bool) -> None:
+        """Compare the process that accepted a connection with those we expected at its address."""
+        state = self._state
+        node_id = result.node_id
+        boot = result.boot
+        if node_id is None or boot is None:
             return
-        if node == self._state.me.node_id:
-            if boot == self._state.me.boot:
-                self._state.seeds.pop(result.address, None)
-                self._state.timers.cancel(("seed", result.address))
+        if node_id == state.me.node_id:
+            if boot == state.me.boot:
+                self._rejoiner.remove([result.address])  # The address leads back to this process.
             else:
-                self._state.out.emit(diagnostics.IdentityConflict(boot, result.address))
+                state.out.emit(diagnostics.IdentityConflict(boot, result.address))
             return
-        put_bounded(self._state.linked, node, boot)
-        for entry in self._state.others_at(result.address):
+
+        put_bounded(state.linked, node_id, boot)
+        has_restarted = False
+        for entry in state.others_at(result.address):
             if entry.boot == boot:
                 self._prober.responded(entry, streamed=True)
-            elif entry.node_id == node:
-                # The member has restarted, so discard the failure evidence for its previous
-                # process.
+            elif entry.node_id == node_id:
+                # The failure evidence is about the member's previous process.
                 self._prober.drop_evidence(entry.node_id)
-                joining = True
+                has_restarted = True
             else:
+                # Another node has taken over this member's address.
                 self._prober.connection_refused(entry, now)
-        peer = self._state.table.entries.get(node)
-        if joining or peer is None or not peer.is_live:
-            self._exchange.push_pull(node, needs_reply=True)
+
+        peer = state.table.entries.get(node_id)
+        is_stranger = peer is None or not peer.is_live
+        if is_joining or has_restarted or is_stranger:
+            self._exchange.push_pull(node_id, needs_reply=True)
 
     def _on_link_lost(self, lost: LinkClosed, now: float) -> None:
         if self._state.linked.get(lost.node_id) == lost.boot:
@@ -451,45 +490,51 @@ class Gossip:
             self._prober.monitor_links.remove(lost.node_id)
         entry = self._state.table.entries.get(lost.node_id)
         if entry is not None and entry.boot == lost.boot and not lost.clean:
-            self._prober.investigate(entry, 2, now)
+            self._prober.investigate(entry, now)
 
     def _check_sender(self, sender: GossipSender, digest: int | None, now: float) -> None:
-        entry = self._state.table.boots.get(sender.boot)
-        if entry is None or sender.boot in self._state.foreign:
+        """Tell a datagram's sender if we list it as gone, or else compare its digest with ours."""
+        state = self._state
+        entry = state.table.boots.get(sender.boot)
+        if entry is None or sender.boot in state.foreign:
             return
         entry.heard_at = now
         if not entry.is_live:
             if now - entry.notified_at >= NOTICE_INTERVAL:
                 entry.notified_at = now
-                notice = DeadNotice(entry.incarnation, int(entry.state))
-                self._state.out.send(sender.route, notice)
-        elif digest is not None and not self._state.has_left:
-            # Compare digests last, after the updates in the same datagram have been applied.
-            state = self._state
-            quiet = len(state.queue) == 0 and now >= state.settle_until
-            if state.repairs.compare(state.table.digest.total, digest, now, quiet=quiet):
-                state.send_buckets(entry.node_id)
+                state.out.send(sender.route, DeadNotice(entry.incarnation, int(entry.state)))
+            return
+        if digest is None or state.has_left:
+            return
+        is_quiet = len(state.queue) == 0 and now >= state.settle_until
+        needs_repair = state.repairs.compare(state.table.digest.total, digest, now, quiet=is_quiet)
+        if needs_repair:
+            state.send_buckets(entry.node_id)
 
     def _detect_stall(self, now: float) -> None:
         """After a stall, discard pending probes and postpone all other deadlines."""
-        self._state.now = now
-        gap = now - self._state.timers.deadline
-        interval = self._state.settings.probe_interval
+        state = self._state
+        state.now = now
+        gap = now - state.timers.deadline
+        interval = state.settings.probe_interval
         if gap <= STALL_RATIO * interval:
             return
-        self._state.awareness.add_lateness(gap, now)
+
+        state.awareness.add_lateness(gap, now)
         self._prober.discard_all()
-        for node, suspicion in self._state.suspicions.items():
+        # We couldn't have heard a refutation during the stall, so that time doesn't count.
+        for node_id, suspicion in state.suspicions.items():
             suspicion.shift(gap)
-            self._state.timers.set(("suspect", node), max(now, suspicion.deadline))
-        self._state.timers.postpone_overdue(now)
-        if not self._state.has_left:
+            state.timers.set(("suspect", node_id), max(now, suspicion.deadline))
+        state.timers.postpone_overdue(now)
+        if not state.has_left:
             self._prober.start(now, immediately=True)
-        self._state.settle_until = now + interval
-        # End the post-stall grace period early once a ping sent after the stall is acknowledged. By
-        # then, every packet that arrived during the stall has been read from the socket.
-        self._state.settle_seq = self._state.seq
-        self._state.out.emit(diagnostics.GossipStalled(round(gap, 3)))
+
+        # Accuse nobody for a grace period, which ends early once a ping sent after the stall is
+        # acknowledged. By then, every packet that arrived during the stall has been read.
+        state.settle_until = now + interval
+        state.settle_seq = state.seq
+        state.out.emit(diagnostics.GossipStalled(round(gap, 3)))
 
     def _start(self, now: float) -> None:
         self._prober.start(now)
@@ -498,30 +543,38 @@ class Gossip:
 
     def check(self) -> None:
         """Assert every invariant. Cost: O(n log n)."""
-        self._state.table.check()
-        self._state.timers.check()
-        self._state.queue.check()
-        self._state.awareness.check()
-        assert self._state.me.state in (MemberState.ALIVE, MemberState.LEFT)
-        assert self._state.me.incarnation <= self._state.reserved
-        assert self._state.table.entries[self._state.me.node_id] is self._state.me
-        entries = self._state.table.entries
-        assert self._state.udp_blocked.keys() <= entries.keys()
-        suspects = [e.node_id for e in entries.values() if e.state is MemberState.SUSPECT]
-        assert sorted(suspects) == sorted(self._state.suspicions)
-        for node, suspicion in self._state.suspicions.items():
-            assert suspicion.incarnation == self._state.table.entries[node].incarnation
-            assert self._state.timers.due_at(("suspect", node)) is not None
+        state = self._state
+        state.table.check()
+        state.timers.check()
+        state.queue.check()
+        state.awareness.check()
         self._prober.check()
         self._pulls.check()
-        for entry in self._state.table.entries.values():
-            assert entry.incarnation >= 0
-            gone = not entry.is_live and entry is not self._state.me
-            assert gone == (self._state.timers.due_at(("forget", entry.node_id)) is not None)
+
+        entries = state.table.entries
+        assert entries[state.me.node_id] is state.me
+        assert state.me.state in (MemberState.ALIVE, MemberState.LEFT)
+        assert state.me.incarnation <= state.reserved
+        assert state.udp_blocked.keys() <= entries.keys()
+
+        # Every suspect has a suspicion that will expire, and every tombstone will be removed.
+        suspects = {
+            entry.node_id for entry in entries.values() if entry.state is MemberState.SUSPECT
+        }
+        assert suspects == state.suspicions.keys()
+        for node_id, suspicion in state.suspicions.items():
+            assert suspicion.incarnation == entries[node_id].incarnation
+            assert state.timers.due_at(("suspect", node_id)) is not None
+        for entry in entries.values():
+            assert not entry.is_placeholder
+            is_tombstone = not entry.is_live and entry is not state.me
+            will_be_removed = state.timers.due_at(("forget", entry.node_id)) is not None
+            assert is_tombstone == will_be_removed
 
 
 def _validate_local_member(me: LocalMember) -> None:
-    name_size, labels_size = len(me.name.encode()), len(encode(me.labels))
+    name_size = len(me.name.encode())
+    labels_size = len(encode(me.labels))
     if not 0 < name_size <= limits.NAME_LENGTH:
         raise LimitError(
             f"the node name must be 1 to {limits.NAME_LENGTH} bytes long, got {me.name[:40]!r} "
@@ -537,6 +590,7 @@ def _validate_local_member(me: LocalMember) -> None:
 
 
 def _priority(message: DatagramMessage) -> int:
+    """Return the rank by which the messages of a datagram are processed, lowest first."""
     match message:
         case Ping() | PingAck() | PingNack() | PingReq():
             return 0

@@ -26,6 +26,8 @@ REPAIR_COOLDOWN = 30.0
 """Seconds to wait before repairing the same digest mismatch again."""
 
 PAIRS_MAX = 64
+"""The number of repaired mismatches that are remembered for `REPAIR_COOLDOWN`."""
+
 SERVED_MAX = 8
 """Maximum number of peer-initiated repairs that this node serves per interval."""
 
@@ -48,7 +50,10 @@ class TableDigest:
         """Replace a member's hash `old` with `new`, where 0 means absent. Cost: O(1)."""
         self.total ^= old ^ new
         self.buckets[bucket_of(node_id)] ^= old ^ new
-        self.count += (new != 0) - (old != 0)
+        if old:
+            self.count -= 1
+        if new:
+            self.count += 1
 
 
 def bucket_of(node_id: NodeId) -> int:
@@ -84,10 +89,15 @@ class RepairScheduler:
             self._differs_since = now
             return False
         if now - self._differs_since < self._tick:
-            return False
+            return False  # An update that is still in flight could explain the mismatch.
+
         pair = (min(ours, theirs), max(ours, theirs))
-        if now - self._pairs.get(pair, float("-inf")) < REPAIR_COOLDOWN or not self.start(now):
+        repaired_at = self._pairs.get(pair, float("-inf"))
+        if now - repaired_at < REPAIR_COOLDOWN:
+            return False  # We have only just tried to repair this very mismatch.
+        if not self.start(now):
             return False
+        # Reinsert the pair, so that the first key is always the oldest one.
         self._pairs.pop(pair, None)
         self._pairs[pair] = now
         if len(self._pairs) > PAIRS_MAX:
@@ -105,6 +115,7 @@ class RepairScheduler:
     def serve(self, now: float) -> bool:
         """Count a repair request from a peer, and return whether it is within the rate limit."""
         if now - self._served_at >= self._interval:
-            self._served_at, self._served = now, 0
+            self._served_at = now
+            self._served = 0
         self._served += 1
         return self._served <= SERVED_MAX

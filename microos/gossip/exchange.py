@@ -59,42 +59,54 @@ class StateExchange:
         """The incarnation and time of the last `DeadNotice` sent to each accused member."""
 
     def push_pull(self, node_id: NodeId, *, needs_reply: bool) -> None:
-        join = self._state.table.size == 1
-        everything = (e for e in self._state.table.entries.values() if e is not self._state.me)
-        for number, page in enumerate(self._pages(everything, own_first=True)):
-            self._state.out.stream(
-                node_id,
-                PushPull(self._state.cluster, join, needs_reply and number == 0, records=page),
-            )
+        """Send our whole member table to a peer."""
+        state = self._state
+        is_joining = state.table.size == 1
+        for number, page in enumerate(self._pages(state.other_entries(), own_first=True)):
+            # Only the first page asks for a reply, or the peer would send its table once per page.
+            asks_for_reply = needs_reply and number == 0
+            state.out.stream(node_id, PushPull(state.cluster, is_joining, asks_for_reply, page))
 
     def on_push_pull(
         self, push: PushPull, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
-        if self._state.has_left:
+        """Merge a page of a peer's member table, unless the peer has no place in our cluster."""
+        state = self._state
+        if state.has_left:
             return
-        own = push.records[0] if push.records else None
-        if not self._state.same_cluster(sender.boot, push.cluster):
-            self._state.out.stream(node_id, JoinRejection("other_cluster"))
+        if not state.same_cluster(sender.boot, push.cluster):
+            state.out.stream(node_id, JoinRejection("other_cluster"))
             return
-        if push.cluster and not self._state.cluster:
+        if push.cluster and not state.cluster:
             # If our cluster ID isn't known yet, adopt the first ID that a peer reports. Otherwise,
             # we could leak the members of one cluster into another.
-            self._state.cluster, self._state.cluster_from = push.cluster, node_id
-        if push.join and isinstance(own, AliveUpdate) and own.node_id == node_id:
-            holder = self._state.table.with_name(own.name, node_id)
-            if holder is not None:
-                address = holder.address
-                self._state.out.stream(node_id, JoinRejection("name", address.host, address.port))
-                if holder is not self._state.me:
-                    # The name is often still held by a previous instance of the joining node that
-                    # crashed.
-                    self._prober.investigate(holder, 2, now)
-                return
+            state.cluster = push.cluster
+            state.cluster_from = node_id
+
+        holder = self._name_holder(push, node_id)
+        if holder is not None:
+            state.out.stream(
+                node_id, JoinRejection("name", holder.address.host, holder.address.port)
+            )
+            # The name is often still held by a previous instance of the joining node that crashed.
+            if holder is not state.me:
+                self._prober.investigate(holder, now)
+            return
+
         self._merge(push.records, sender, node_id, now)
-        if self._state.me.is_leaf:
-            self._prober.open_monitor_links()
+        if state.me.is_leaf:
+            self._prober.open_monitor_links()  # The new members may include our anchors.
         if push.needs_reply:
             self.push_pull(node_id, needs_reply=False)
+
+    def _name_holder(self, push: PushPull, node_id: NodeId) -> MemberEntry | None:
+        """If the sender asks to join under a name that is taken, return the member that has it."""
+        if not push.join or not push.records:
+            return None
+        announcement = push.records[0]
+        if not isinstance(announcement, AliveUpdate) or announcement.node_id != node_id:
+            return None
+        return self._state.table.with_name(announcement.name, other_than=node_id)
 
     def on_join_rejection(
         self, rejection: JoinRejection, sender: GossipSender, node_id: NodeId, now: float
@@ -109,7 +121,7 @@ class StateExchange:
             entry = self._state.table.entries.get(source)
             if source == node_id or entry is None or entry.state is not MemberState.ALIVE:
                 # The member whose cluster ID we adopted was faulty or has exited.
-                self._state.cluster, self._state.cluster_from = 0, None
+                self._state.forget_cluster()
 
     def on_buckets(
         self, theirs: BucketDigests, sender: GossipSender, node_id: NodeId, now: float
@@ -117,19 +129,24 @@ class StateExchange:
         if self._state.has_left or not self._state.same_cluster(sender.boot, theirs.cluster):
             return
         ours = self._state.table.digest.buckets
-        mask = sum(1 << k for k, hash in enumerate(theirs.hashes) if hash != ours[k])
+        mask = 0
+        for bucket, hash in enumerate(theirs.hashes):
+            if hash != ours[bucket]:
+                mask |= 1 << bucket
         if mask and self._state.repairs.serve(now):
             self._send_records(node_id, mask, needs_reply=True)
 
     def _send_records(self, node_id: NodeId, mask: int, *, needs_reply: bool) -> None:
+        """Send the records of the members in those buckets whose bit is set in `mask`."""
+        state = self._state
         entries = (
-            e for e in self._state.table.entries.values() if mask >> bucket_of(e.node_id) & 1
+            entry
+            for entry in state.table.entries.values()
+            if mask & (1 << bucket_of(entry.node_id))
         )
         for number, page in enumerate(self._pages(entries, own_first=False)):
-            self._state.out.stream(
-                node_id,
-                BucketRecords(self._state.cluster, mask, needs_reply and number == 0, records=page),
-            )
+            asks_for_reply = needs_reply and number == 0
+            state.out.stream(node_id, BucketRecords(state.cluster, mask, asks_for_reply, page))
 
     def on_bucket_records(
         self, part: BucketRecords, sender: GossipSender, node_id: NodeId, now: float
@@ -144,52 +161,57 @@ class StateExchange:
             self._send_records(node_id, part.mask, needs_reply=False)
 
     def _pages(self, entries: Iterable[MemberEntry], *, own_first: bool) -> Iterator[list[Record]]:
+        """Yield the entries' records in pages, each headed by our own if `own_first` is true."""
         head: list[Record] = list(self._records_of(self._state.me)) if own_first else []
-        page, size = list(head), 0
+        page = list(head)
+        size = 0
         for entry in entries:
             for record in self._records_of(entry):
                 size += len(encode(record))
                 if size > PAGE_BYTES:
                     yield page
-                    page, size = list(head), 0
+                    page = list(head)
+                    size = 0
                 page.append(record)
         yield page
 
     def _records_of(self, entry: MemberEntry) -> Iterator[Record]:
-        address = entry.address
-        # Compute the age relative to the timestamp of the event being processed.
-        age = max(0.0, self._state.now - entry.since)
-        is_client = CLIENT in entry.labels
-        if entry.state is MemberState.DEAD:
-            yield DeadUpdate(
-                entry.node_id,
-                entry.incarnation,
-                (),
-                EvidenceKind.REFUSED if entry.is_refused else EvidenceKind.SILENCE,
-                age,
-                entry.name,
-                address.host,
-                address.port,
-                is_client,
-            )
+        """Yield the updates from which a peer can reconstruct a member's entry."""
+        if not entry.is_live:
+            yield self._tombstone_of(entry)
             return
-        if entry.state is MemberState.LEFT:
-            yield LeftUpdate(
-                entry.node_id,
-                entry.incarnation,
-                age,
-                None,
-                entry.name,
-                address.host,
-                address.port,
-                is_client,
-            )
-            return
+        # The announcement comes first, because the others are ignored for an unknown member.
         yield self._state.alive_of(entry)
         if entry.state is MemberState.SUSPECT:
             yield self._state.accusation(entry)
-        for kind in sorted(entry.states):
-            yield UserState(entry.boot, kind, *entry.states[kind])
+        for kind, stored in sorted(entry.states.items()):
+            yield UserState(entry.boot, kind, stored.version, stored.body, stored.signature)
+
+    def _tombstone_of(self, entry: MemberEntry) -> DeadUpdate | LeftUpdate:
+        # Compute the age relative to the timestamp of the event being processed.
+        age = max(0.0, self._state.now - entry.since)
+        if entry.state is MemberState.LEFT:
+            return LeftUpdate(
+                entry.node_id,
+                entry.incarnation,
+                age=age,
+                name=entry.name,
+                host=entry.address.host,
+                port=entry.address.port,
+                is_client=CLIENT in entry.labels,
+            )
+        evidence = EvidenceKind.REFUSED if entry.is_refused else EvidenceKind.SILENCE
+        return DeadUpdate(
+            entry.node_id,
+            entry.incarnation,
+            accusers=(),
+            evidence=evidence,
+            age=age,
+            name=entry.name,
+            host=entry.address.host,
+            port=entry.address.port,
+            is_client=CLIENT in entry.labels,
+        )
 
     def _merge(
         self, records: Sequence[Record], sender: GossipSender, node_id: NodeId, now: float
@@ -208,6 +230,7 @@ class StateExchange:
             self._verify_death(record, node_id, now)
 
     def _disputes(self, record: DeadUpdate) -> bool:
+        """Return whether the record declares a member dead that we consider live."""
         entry = self._state.table.entries.get(record.node_id)
         return (
             entry is not None
@@ -228,8 +251,10 @@ class StateExchange:
         due: list[DeadUpdate] = []
         has_notified = False
         for record in disputed:
-            incarnation, notified_at = self._notified.get(record.node_id, (-1, -inf))
-            if incarnation >= record.incarnation:
+            notified_incarnation, notified_at = self._notified.get(record.node_id, (-1, -inf))
+            is_already_notified = notified_incarnation >= record.incarnation
+            if is_already_notified:
+                # The next merge is scheduled exactly `MERGE_DELAY` later, so allow for rounding.
                 if now - notified_at >= MERGE_DELAY * 0.999:
                     due.append(record)
             elif len(disputed) == 1:
@@ -249,14 +274,16 @@ class StateExchange:
             self._state.send_buckets(entry.node_id)
 
     def _verify_death(self, record: DeadUpdate, node_id: NodeId, now: float) -> None:
+        """Suspect a member that the peer `node_id` lists as dead, and settle that with a probe."""
         if not self._disputes(record):
-            return
-        entry = self._state.table.entries[record.node_id]
-        self._updates.downgrade_death(record, record.accusers or (node_id,), now)
-        healthy = self._state.awareness.effective_score(
-            now
-        ) < UNHEALTHY_SCORE and self._state.may_accuse(now)
-        if healthy and entry.state is MemberState.SUSPECT:
+            return  # Another record of the same page has settled the matter.
+        state = self._state
+        entry = state.table.entries[record.node_id]
+        accusers = record.accusers or (node_id,)
+        self._updates.downgrade_death(record, accusers, now)
+        # A single failed probe now means death, so we only try if our own timing can be trusted.
+        is_healthy = state.awareness.effective_score(now) < UNHEALTHY_SCORE
+        if is_healthy and state.may_accuse(now) and entry.state is MemberState.SUSPECT:
             self._prober.probe(entry, ProbePurpose.CONFIRM, now)
 
     def on_full_sync(self, _: object, now: float) -> None:

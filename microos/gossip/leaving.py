@@ -41,16 +41,17 @@ class GracefulLeave:
         self._acks = {}
         self._needed = len(peers)
         self._until = now + self._state.settings.leave_timeout
-        state = self._state
-        left = [
-            e
-            for e in state.table.entries.values()
-            if e.state is MemberState.LEFT and e is not state.me
-        ]
-        for entry in state.random.sample(left, min(LEFT_NOTIFIED_MAX, len(left))):
-            if entry.node_id in state.linked or isinstance(state.route(entry), Address):
-                state.send(entry, state.own_announcement())
+        self._notify_departed()
         self._announce(peers, now, is_retry=False)
+
+    def _notify_departed(self) -> None:
+        state = self._state
+        departed = [entry for entry in state.other_entries() if entry.state is MemberState.LEFT]
+        for entry in state.random.sample(departed, min(LEFT_NOTIFIED_MAX, len(departed))):
+            # A member that has probably exited isn't worth opening a link to.
+            uses_udp = isinstance(state.route(entry), Address)
+            if uses_udp or entry.node_id in state.linked:
+                state.send(entry, state.own_announcement())
 
     def cancel(self) -> None:
         """Stop announcing the departure, because the node is rejoining."""
@@ -62,7 +63,7 @@ class GracefulLeave:
         for peer in peers:
             seq = self._state.next_seq()
             self._pings[seq] = peer.boot
-            # A short-lived node may not have noticed yet that UDP is blocked.
+            # Retry over the link, because a short-lived node may not know that UDP is blocked.
             route = peer.node_id if is_retry else self._state.route(peer)
             self._prober.ping(seq, route, peer.boot, now)
             self._state.out.send(route, self._state.own_announcement())
@@ -78,10 +79,14 @@ class GracefulLeave:
         if now >= self._until:
             self._done()
             return
-        asked = {boot: None for boot in self._pings.values() if boot not in self._acks}
-        peers = [self._state.table.boots[boot] for boot in asked if boot in self._state.table.boots]
-        # Skip members that have since left, because they will never acknowledge the announcement.
-        peers = [peer for peer in peers if peer.state is not MemberState.LEFT]
+        peers = []
+        for boot in dict.fromkeys(self._pings.values()):
+            peer = self._state.table.boots.get(boot)
+            if peer is None or boot in self._acks:
+                continue
+            # Skip members that have since left, because they will never acknowledge it.
+            if peer.state is not MemberState.LEFT:
+                peers.append(peer)
         self._announce(peers, now, is_retry=True)
 
     def on_ack(self, seq: int, boot: BootId) -> None:

@@ -22,6 +22,7 @@ Source: Das, Gupta, Motivala, "SWIM" (DSN 2002), §4.2; memberlist, state.go.
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
+from typing import NamedTuple
 
 import msgspec
 
@@ -159,12 +160,14 @@ def listed_members(members: Sequence[GossipMember]) -> list[GossipMember]:
         before = newest.get(member.name)
         if before is None or _age_key(member) > _age_key(before):
             newest[member.name] = member
-    return [
-        member
-        for member in members
-        if member.state <= MemberState.SUSPECT
-        or (not member.is_client and (not member.name or newest[member.name] is member))
-    ]
+
+    listed = []
+    for member in members:
+        is_live = member.state <= MemberState.SUSPECT
+        is_replaced = bool(member.name) and newest[member.name] is not member
+        if is_live or not (member.is_client or is_replaced):
+            listed.append(member)
+    return listed
 
 
 def _age_key(member: GossipMember) -> tuple[bool, float, NodeId]:
@@ -190,6 +193,20 @@ class MemberFile(msgspec.Struct, frozen=True, array_like=True):
     """The other members, including dead ones, which serve as a fallback if no seed responds."""
 
 
+class StoredUserState(NamedTuple):
+    """The latest version of one kind of a member's user state."""
+
+    version: int
+    body: bytes
+    signature: bytes
+
+
+class RingPosition(NamedTuple):
+    hash: int
+    """The xxh64 of the node ID."""
+    node_id: NodeId
+
+
 class MemberEntry(msgspec.Struct, eq=False):
     """A member's mutable entry in the table."""
 
@@ -211,8 +228,8 @@ class MemberEntry(msgspec.Struct, eq=False):
     """Hash of `body`, which differs from `announced_hash` while the record is being fetched."""
     signature: bytes = b""
     """The signature of the member's latest announcement."""
-    states: dict[int, tuple[int, bytes, bytes]] = msgspec.field(default_factory=dict)
-    """User states, mapping each kind to (version, body, signature)."""
+    states: dict[int, StoredUserState] = msgspec.field(default_factory=dict)
+    """The member's user states, by kind."""
     score: int = 0
     is_refused: bool = False
     """Whether the member was last declared dead because it refused connections."""
@@ -237,6 +254,16 @@ class MemberEntry(msgspec.Struct, eq=False):
     def is_leaf(self) -> bool:
         return self.labels.get(CLIENT) == LEAF
 
+    @property
+    def is_placeholder(self) -> bool:
+        """Whether the entry was only just created, and no update has been applied to it yet."""
+        return self.incarnation < 0
+
+    def state_version(self, kind: int) -> int:
+        """Return the version of one kind of user state, or 0 if the member hasn't set it."""
+        stored = self.states.get(kind)
+        return 0 if stored is None else stored.version
+
     def overridden_by(self, incarnation: int, state: MemberState) -> bool:
         """Return whether an update with this incarnation and state overrides the entry."""
         return (incarnation, state) > (self.incarnation, self.state)
@@ -253,11 +280,11 @@ class GossipTable:
         self.record_bytes = 0
         """Total size of the records of all members."""
         self.digest = TableDigest()
-        self.ring: list[tuple[int, NodeId]] = []
-        """The live members other than leaves, as sorted (xxh64 of node ID, node ID) pairs."""
+        self.ring: list[RingPosition] = []
+        """The live members other than leaves, sorted."""
         self.leaves: dict[NodeId, None] = {}
         """The live leaves."""
-        self._hubs: list[tuple[int, NodeId]] | None = None
+        self._hubs: list[RingPosition] | None = None
         """The part of the ring from which anchors are chosen, computed on demand."""
         self._anchored: dict[NodeId, list[NodeId]] = {}
         """The cached results of `leaves_of`."""
@@ -277,18 +304,22 @@ class GossipTable:
         if entry.boot:
             self.boots[entry.boot] = entry
         self.identify(entry, entry.name, entry.address)
-        self.dead += entry.state is MemberState.DEAD
+        if entry.state is MemberState.DEAD:
+            self.dead += 1
         self.changed(entry)
 
     def move(self, entry: MemberEntry, incarnation: int, state: MemberState, now: float) -> None:
         """Advance `entry` to a newer incarnation and state."""
         assert entry.overridden_by(incarnation, state)
-        self.dead -= entry.state is MemberState.DEAD
+        if entry.state is MemberState.DEAD:
+            self.dead -= 1
         if entry.state is not state:
             entry.since = now
-        entry.incarnation, entry.state = Incarnation(incarnation), state
+        entry.incarnation = Incarnation(incarnation)
+        entry.state = state
         entry.expiring = False
-        self.dead += entry.state is MemberState.DEAD
+        if entry.state is MemberState.DEAD:
+            self.dead += 1
         self.changed(entry)
 
     def set_boot(self, entry: MemberEntry, boot: BootId) -> None:
@@ -304,21 +335,23 @@ class GossipTable:
     def identify(self, entry: MemberEntry, name: str, address: Address) -> None:
         """Set a member's name and address, and reindex it."""
         self._unindex(entry)
-        entry.name, entry.address = name, address
+        entry.name = name
+        entry.address = address
         for key in (name, address):
             self._index.setdefault(key, {})[entry.node_id] = entry
 
     def _unindex(self, entry: MemberEntry) -> None:
         for key in (entry.name, entry.address):
-            found = self._index.get(key, {})
-            found.pop(entry.node_id, None)
-            if not found:
+            sharing = self._index.get(key, {})
+            sharing.pop(entry.node_id, None)
+            if not sharing:
                 self._index.pop(key, None)
 
     def set_record(self, entry: MemberEntry, body: bytes, hash: int) -> None:
         """Set a member's record."""
         self.record_bytes += len(body) - len(entry.body)
-        entry.body, entry.body_hash = body, hash
+        entry.body = body
+        entry.body_hash = hash
         self.invalidate(entry)
 
     def changed(self, entry: MemberEntry) -> None:
@@ -331,20 +364,26 @@ class GossipTable:
 
     def _place(self, entry: MemberEntry) -> None:
         """Put a member in the ring, among the leaves or in neither, as its entry requires."""
-        node_id, position = entry.node_id, _ring_position(entry.node_id)
+        position = _ring_position(entry.node_id)
         index = bisect_left(self.ring, position)
-        was_in_ring = self.ring[index : index + 1] == [position]
-        in_ring, in_leaves = entry.is_live and not entry.is_leaf, entry.is_live and entry.is_leaf
-        if in_ring == was_in_ring and in_leaves == (node_id in self.leaves):
+        was_in_ring = index < len(self.ring) and self.ring[index] == position
+        was_in_leaves = entry.node_id in self.leaves
+        in_ring = entry.is_live and not entry.is_leaf
+        in_leaves = entry.is_live and entry.is_leaf
+        if in_ring == was_in_ring and in_leaves == was_in_leaves:
             return
+
         if was_in_ring:
             del self.ring[index]
+        if was_in_leaves:
+            del self.leaves[entry.node_id]
         if in_ring:
             self.ring.insert(index, position)
-        self.leaves.pop(node_id, None)
         if in_leaves:
-            self.leaves[node_id] = None
-        self._hubs, self._anchored = None, {}
+            self.leaves[entry.node_id] = None
+        # Any leaf may have different anchors now.
+        self._hubs = None
+        self._anchored = {}
 
     def invalidate(self, entry: MemberEntry) -> None:
         """Invalidate the cached snapshot after a change that doesn't affect the digest."""
@@ -355,7 +394,8 @@ class GossipTable:
         """Remove a member that is dead or has left."""
         assert not entry.is_live
         self.digest.replace(entry.node_id, entry.digest_hash, 0)
-        self.dead -= entry.state is MemberState.DEAD
+        if entry.state is MemberState.DEAD:
+            self.dead -= 1
         if self.boots.get(entry.boot) is entry:
             del self.boots[entry.boot]
         self._unindex(entry)
@@ -382,17 +422,26 @@ class GossipTable:
         Observers and clients only stand in if no other member is alive, because they come and go.
         """
         if self._hubs is None:
-            transient = {CLIENT, OBSERVER}
-            stable = [p for p in self.ring if transient.isdisjoint(self.entries[p[1]].labels)]
-            self._hubs = stable or list(self.ring)
+            self._hubs = self._stable_positions() or list(self.ring)
         hubs = self._hubs
         start = bisect_left(hubs, _ring_position(leaf_id))
-        return [hubs[(start + k) % len(hubs)][1] for k in range(min(count, len(hubs)))]
+        count = min(count, len(hubs))
+        return [hubs[(start + step) % len(hubs)].node_id for step in range(count)]
+
+    def _stable_positions(self) -> list[RingPosition]:
+        stable = []
+        for position in self.ring:
+            labels = self.entries[position.node_id].labels
+            if CLIENT not in labels and OBSERVER not in labels:
+                stable.append(position)
+        return stable
 
     def leaves_of(self, node_id: NodeId) -> list[NodeId]:
         """Return the leaves that a member anchors. Cost: O(leaves) after a change, else O(1)."""
         if node_id not in self._anchored:
-            self._anchored[node_id] = [n for n in self.leaves if node_id in self.anchors(n)]
+            self._anchored[node_id] = [
+                leaf_id for leaf_id in self.leaves if node_id in self.anchors(leaf_id)
+            ]
         return self._anchored[node_id]
 
     def at_address(self, address: Address) -> list[MemberEntry]:
@@ -410,29 +459,39 @@ class GossipTable:
         """Return up to `count` members that follow `node_id` in the ring."""
         start = bisect_left(self.ring, _ring_position(node_id))
         count = min(count, len(self.ring) - 1)
-        return [self.ring[(start + k) % len(self.ring)][1] for k in range(1, count + 1)]
+        return [self.ring[(start + step) % len(self.ring)].node_id for step in range(1, count + 1)]
 
     def predecessors(self, node_id: NodeId, count: int) -> list[NodeId]:
         """Return up to `count` members that precede `node_id` in the ring, nearest first."""
         start = bisect_left(self.ring, _ring_position(node_id))
         count = min(count, len(self.ring) - 1)
-        return [self.ring[(start - k) % len(self.ring)][1] for k in range(1, count + 1)]
+        return [self.ring[(start - step) % len(self.ring)].node_id for step in range(1, count + 1)]
 
     def check(self) -> None:
         """Assert that all derived data is consistent with the entries. Cost: O(n log n)."""
-        fresh = TableDigest()
-        for entry in self.entries.values():
+        entries = self.entries.values()
+        for entry in entries:
             assert entry.content_incarnation <= entry.incarnation
+            assert not (entry.expiring and entry.is_live)
+        live = [entry for entry in entries if entry.is_live]
+        in_ring = [entry.node_id for entry in live if not entry.is_leaf]
+        assert self.ring == sorted(map(_ring_position, in_ring))
+        assert self.leaves.keys() == {entry.node_id for entry in live if entry.is_leaf}
+        assert self.dead == sum(entry.state is MemberState.DEAD for entry in entries)
+        assert self.record_bytes == sum(len(entry.body) for entry in entries)
+        self._check_digest()
+        self._check_indexes()
+
+    def _check_digest(self) -> None:
+        recomputed = TableDigest()
+        for entry in self.entries.values():
             assert entry.digest_hash == _digest_hash(entry)
-            assert not entry.expiring or not entry.is_live
-            fresh.replace(entry.node_id, 0, entry.digest_hash)
-        assert fresh.buckets == self.digest.buckets
-        assert fresh.total == self.digest.total
-        assert fresh.count == self.digest.count
-        live = [e for e in self.entries.values() if e.is_live]
-        assert self.ring == sorted(_ring_position(e.node_id) for e in live if not e.is_leaf)
-        assert self.leaves.keys() == {e.node_id for e in live if e.is_leaf}
-        assert self.dead == sum(e.state is MemberState.DEAD for e in self.entries.values())
+            recomputed.replace(entry.node_id, 0, entry.digest_hash)
+        assert recomputed.buckets == self.digest.buckets
+        assert recomputed.total == self.digest.total
+        assert recomputed.count == self.digest.count
+
+    def _check_indexes(self) -> None:
         for boot, entry in self.boots.items():
             assert entry.boot == boot
             assert self.entries[entry.node_id] is entry
@@ -440,11 +499,10 @@ class GossipTable:
         for entry in self.entries.values():
             assert self._index[entry.name][entry.node_id] is entry
             assert self._index[entry.address][entry.node_id] is entry
-        assert self.record_bytes == sum(len(entry.body) for entry in self.entries.values())
 
 
-def _ring_position(node_id: NodeId) -> tuple[int, NodeId]:
-    return u64(node_id.encode()), node_id
+def _ring_position(node_id: NodeId) -> RingPosition:
+    return RingPosition(u64(node_id.encode()), node_id)
 
 
 def _digest_hash(entry: MemberEntry) -> int:
@@ -462,7 +520,7 @@ def _digest_hash(entry: MemberEntry) -> int:
             entry.incarnation,
             entry.address,
             entry.announced_hash,
-            tuple((kind, entry.states[kind][0]) for kind in sorted(entry.states)),
+            tuple((kind, entry.states[kind].version) for kind in sorted(entry.states)),
         )
     )
 
@@ -479,7 +537,7 @@ def _snapshot(entry: MemberEntry) -> GossipMember:
             labels=entry.labels,
             record=entry.body,
             record_hash=entry.body_hash,
-            states=tuple((kind, entry.states[kind][1]) for kind in sorted(entry.states)),
+            states=tuple((kind, entry.states[kind].body) for kind in sorted(entry.states)),
             since=entry.since,
             score=entry.score,
             is_refused=entry.is_refused and entry.state is MemberState.DEAD,

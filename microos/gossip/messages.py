@@ -35,6 +35,9 @@ STATE_KINDS = 64
 PAGE_RECORDS = 8192
 """Maximum number of records per message. In practice, `PAGE_BYTES` is reached first."""
 
+ACCUSERS_MAX = 16
+"""Maximum number of accusers that a `DeadUpdate` lists."""
+
 U8 = Annotated[int, Meta(ge=0, le=255)]
 U16 = Annotated[int, Meta(ge=0, le=65_535)]
 U32 = Annotated[int, Meta(ge=0, le=2**32 - 1)]
@@ -56,7 +59,7 @@ Age = Annotated[float, Meta(ge=0.0, le=1e9)]
 """An age in seconds. The bounds also exclude NaN."""
 
 Kind = Annotated[int, Meta(ge=0, lt=STATE_KINDS)]
-Accusers = Annotated[tuple[Node, ...], Meta(max_length=16)]
+Accusers = Annotated[tuple[Node, ...], Meta(max_length=ACCUSERS_MAX)]
 
 
 class EvidenceKind(IntEnum):

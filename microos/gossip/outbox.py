@@ -57,8 +57,9 @@ class GossipOutbox:
 
     def send(self, to: Route, message: DatagramMessage) -> None:
         """Send a message in a packet, coalesced with others for the same destination."""
-        if isinstance(to, str) or to.host:
-            self._messages.setdefault(to, []).append(encode(message))
+        if isinstance(to, Address) and not to.host:
+            return  # There is no route to this member; see `state.NOWHERE`.
+        self._messages.setdefault(to, []).append(encode(message))
 
     def packet(self, to: Route, payload: bytes) -> None:
         """Send a packet that is already encoded."""
@@ -80,39 +81,54 @@ class GossipOutbox:
         """Return and clear all effects, filling free space in the packets from `queue`."""
         packets: list[tuple[Route, bytes]] = []
         for route, parts in self._messages.items():
-            self._pack(route, parts, queue, limit, packets)
+            packets += [(route, payload) for payload in self._pack(route, parts, queue, limit)]
         packets += self._packets
-        for to, data in packets:
-            if isinstance(to, str):
-                self._streams.append((to, LinkPacket(msgspec.Raw(data))))  # type: ignore[arg-type]
+
+        datagrams = []
+        for route, payload in packets:
+            if isinstance(route, Address):
+                datagrams.append((route, payload))
+            else:
+                # `Raw` makes msgspec embed the messages as they are, since they're already encoded.
+                packet = LinkPacket(msgspec.Raw(payload))  # type: ignore[arg-type]
+                self._streams.append((route, packet))
+
         effects = GossipEffects(
             persist=self.persist,
-            datagrams=tuple((to, data) for to, data in packets if isinstance(to, Address)),
+            datagrams=tuple(datagrams),
             streams=tuple(self._streams),
             dials=tuple(self._dials),
             overdue=tuple(self.overdue),
             diagnostics=tuple(self._diagnostics),
         )
-        self._messages, self._packets, self._streams, self.overdue = {}, [], [], []
-        self._dials, self._diagnostics, self.persist = [], [], None
+        self._clear()
         return effects
 
+    def _clear(self) -> None:
+        self._messages.clear()
+        self._packets.clear()
+        self._streams.clear()
+        self._dials.clear()
+        self._diagnostics.clear()
+        self.overdue.clear()
+        self.persist = None
+
     def _pack(
-        self,
-        route: Route,
-        parts: list[bytes],
-        queue: BroadcastQueue,
-        limit: int,
-        packets: list[tuple[Route, bytes]],
-    ) -> None:
+        self, route: Route, parts: list[bytes], queue: BroadcastQueue, limit: int
+    ) -> list[bytes]:
+        """Coalesce encoded messages into payloads, and top up the last one from `queue`."""
+        payloads = []
         packet: list[bytes] = []
         room = self.room
         for part in parts:
-            if packet and (len(part) > room or len(packet) == MESSAGES_MAX):
-                packets.append((route, pack(packet)))
-                packet, room = [], self.room
+            is_full = len(part) > room or len(packet) == MESSAGES_MAX
+            if packet and is_full:
+                payloads.append(pack(packet))
+                packet = []
+                room = self.room
             packet.append(part)
             room -= len(part)
         if isinstance(route, Address):  # Links get each update exactly once (`GossipState._flood`).
             packet += queue.fill(room, count=MESSAGES_MAX - len(packet), limit=limit)
-        packets.append((route, pack(packet)))
+        payloads.append(pack(packet))
+        return payloads

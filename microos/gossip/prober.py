@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip import diagnostics, evidence
@@ -47,6 +47,7 @@ UNHEALTHY_SCORE = 4
 """The health score at which a member stops helping with indirect probes and verifying deaths."""
 
 INDIRECT_PROBES_MAX = 256
+"""Maximum number of concurrent probes on behalf of other nodes. Further requests are ignored."""
 
 LEAF_SILENCE = 1.5
 """Probe intervals without a message from a leaf after which its anchor probes it."""
@@ -59,6 +60,11 @@ BLOCKED_MAX = 8
 
 DIAL_TIMEOUT_MIN = 0.05
 """Minimum timeout, in seconds, of a connection that is opened as a probe."""
+
+
+class _SentPing(NamedTuple):
+    target: BootId
+    sent_at: float
 
 
 class FailureHandler(Protocol):
@@ -81,8 +87,10 @@ class Prober:
         self._received_at = received_at
         self.schedule = ProbeSchedule(state.random)
         self.probes: dict[int, PendingProbe] = {}
+        """The pending probes, by sequence number."""
         self.probing: dict[NodeId, int] = {}
-        self.pinged: dict[int, tuple[BootId, float]] = {}
+        """The sequence number of each member's pending probe."""
+        self._pinged: dict[int, _SentPing] = {}
         """Maps each ping's sequence number to its target and send time.
 
         Entries are retained after the probe ends, so that late acks still provide RTT samples.
@@ -98,38 +106,54 @@ class Prober:
         """The destination of each ping sent to a dead member, by sequence number."""
 
     def on_period(self, _: object, now: float) -> None:
-        factor = self._state.awareness.effective_score(now) + 1
-        self._state.timers.set(("period", ""), now + self._state.settings.probe_interval * factor)
-        if self._state.table.size < 2:
+        """Send this protocol period's probes, and schedule the next period."""
+        state = self._state
+        factor = state.awareness.effective_score(now) + 1
+        state.timers.set(("period", ""), now + state.settings.probe_interval * factor)
+        if state.table.size < 2:
             return
         self.open_monitor_links()
-        monitored, state = self.monitor_links, self._state
         if state.me.is_leaf:
-            idle = [state.table.entries[n] for n in monitored if n not in self.probing]
-            for anchor in sorted(idle, key=lambda entry: entry.heard_at)[:1]:
-                self.probe(anchor, ProbePurpose.PERIODIC, now)
-            return
+            self._probe_quietest_anchor(now)
+        else:
+            self._probe_silent_leaves(now)
+            self._probe_next_member(now)
+
+    def _probe_quietest_anchor(self, now: float) -> None:
+        entries = self._state.table.entries
+        idle = [entries[node_id] for node_id in self.monitor_links if node_id not in self.probing]
+        if idle:
+            quietest = min(idle, key=lambda entry: entry.heard_at)
+            self.probe(quietest, ProbePurpose.PERIODIC, now)
+
+    def _probe_silent_leaves(self, now: float) -> None:
+        state = self._state
         for node_id in state.table.leaves_of(state.me.node_id):
             leaf = state.table.entries[node_id]
             if now - leaf.heard_at >= LEAF_SILENCE * state.settings.probe_interval:
                 self.probe(leaf, ProbePurpose.PERIODIC, now)
-        target = self._next_target(monitored)
+
+    def _probe_next_member(self, now: float) -> None:
+        table = self._state.table
+        target = self._next_target()
         if target is None and self.schedule.is_over:
-            me = self._state.me
-            live = self._state.table.live_entries()
-            self.schedule.refill([e.node_id for e in live if e is not me])
-            target = self._next_target(monitored)
+            peers = [entry.node_id for entry in table.live_entries() if entry is not self._state.me]
+            self.schedule.refill(peers)
+            target = self._next_target()
         if target is not None:
-            self.probe(self._state.table.entries[target], ProbePurpose.PERIODIC, now)
+            self.probe(table.entries[target], ProbePurpose.PERIODIC, now)
 
-    def _next_target(self, monitored: list[NodeId]) -> NodeId | None:
-        def usable(node_id: NodeId) -> bool:
-            entry = self._state.table.entries.get(node_id)
-            if entry is None or not entry.is_live or entry.is_leaf or node_id in self.probing:
-                return False
-            return node_id in monitored or self._is_in_reach(entry)
+    def _next_target(self) -> NodeId | None:
+        return self.schedule.next(
+            self.monitor_links, len(self._state.table.ring), self._needs_probe
+        )
 
-        return self.schedule.next(monitored, len(self._state.table.ring), usable)
+    def _needs_probe(self, node_id: NodeId) -> bool:
+        """Return whether a member whose turn has come should really be probed."""
+        entry = self._state.table.entries.get(node_id)
+        if entry is None or not entry.is_live or entry.is_leaf or node_id in self.probing:
+            return False
+        return node_id in self.monitor_links or self._is_in_reach(entry)
 
     def _is_in_reach(self, entry: MemberEntry) -> bool:
         """Return False if involving random members like this one would lead to a full TCP mesh."""
@@ -150,28 +174,38 @@ class Prober:
 
     def probe(self, entry: MemberEntry, purpose: ProbePurpose, now: float) -> None:
         """Probe a member, or upgrade the purpose of its pending probe."""
-        assert entry is not self._state.me
+        state = self._state
+        assert entry is not state.me
         if not self._may_judge(entry):
             return
-        if (pending := self.probing.get(entry.node_id)) is not None:
-            probe = self.probes[pending]
-            probe.purpose = max(probe.purpose, purpose)
+        pending_seq = self.probing.get(entry.node_id)
+        if pending_seq is not None:
+            pending = self.probes[pending_seq]
+            pending.purpose = max(pending.purpose, purpose)
             return
-        factor = self._state.awareness.effective_score(now) + 1
-        round_trips = self.round_trips.get(entry.boot)
-        high = round_trips.recent_max if round_trips is not None else None
-        wait = ack_timeout(high, self._state.awareness.lag(now), self._state.settings)
-        verdict_at = now + verdict_after(wait, self._state.settings) * factor
-        seq = self._state.next_seq()
-        uses_udp = not (entry.is_leaf or self._state.me.is_leaf)
+
+        # An unhealthy node waits longer, so that it doesn't blame the member for its own delays.
+        factor = state.awareness.effective_score(now) + 1
+        wait = ack_timeout(
+            self._slowest_round_trip(entry), state.awareness.lag(now), state.settings
+        )
+        verdict_at = now + verdict_after(wait, state.settings) * factor
+
+        seq = state.next_seq()
+        uses_udp = not state.involves_leaf(entry)
         self.probes[seq] = PendingProbe(
             seq, entry.node_id, entry.boot, entry.address, purpose, verdict_at, uses_udp=uses_udp
         )
         self.probing[entry.node_id] = seq
-        put_bounded(self.pinged, seq, (entry.boot, now))
+        put_bounded(self._pinged, seq, _SentPing(entry.boot, now))
         self.ping_member(seq, entry, now)
-        self._state.timers.set(("ack_timeout", seq), now + wait * factor)
-        self._state.timers.set(("verdict", seq), verdict_at)
+        state.timers.set(("ack_timeout", seq), now + wait * factor)
+        state.timers.set(("verdict", seq), verdict_at)
+
+    def _slowest_round_trip(self, entry: MemberEntry) -> float | None:
+        """Return the highest recent round-trip time to a member, or None if it isn't known."""
+        round_trips = self.round_trips.get(entry.boot)
+        return None if round_trips is None else round_trips.recent_max
 
     def _may_judge(self, entry: MemberEntry) -> bool:
         """Return whether this node's failure to reach a member would mean anything."""
@@ -183,7 +217,7 @@ class Prober:
     ) -> None:
         """Ping a member on its route, and also by UDP if that may have recovered."""
         route = entry.node_id if over_link else self._state.route(entry)
-        if route != entry.address and not (entry.is_leaf or self._state.me.is_leaf):
+        if route != entry.address and not self._state.involves_leaf(entry):
             self.ping(seq, entry.address, entry.boot, now)
         self.ping(seq, route, entry.boot, now)
 
@@ -210,94 +244,120 @@ class Prober:
 
     def on_ack_timeout(self, seq: int, now: float) -> None:
         """Fall back to indirect probes and a TCP probe."""
+        state = self._state
         probe = self.probes.get(seq)
         if probe is None or probe.streamed:
             return
-        state, left = self._state, max(0.001, probe.verdict_at - now)
         target = state.table.entries[probe.node_id]
+        time_left = max(0.001, probe.verdict_at - now)
+
+        request = PingReq(
+            seq, probe.boot, probe.address.host, probe.address.port, allowed=int(time_left * 1000.0)
+        )
+        for helper in self._choose_helpers(target):
+            probe.asked[helper.boot] = None
+            state.send(helper, request)
+
+        if target.is_leaf:
+            return  # We have already pinged it over its link, and only the leaf can open another.
+        if state.me.is_leaf:
+            state.out.overdue += self.monitor_links  # Only this end can replace them.
+        has_link = state.linked.get(probe.node_id) == probe.boot
+        if not has_link:
+            # If the same process accepts the connection, that counts as its response.
+            state.dial(probe.address, probe.node_id, time_left, "probe", now)
+        elif state.route(target) == target.address:
+            # The first ping only went by UDP, so repeat it over the link.
+            self.ping(seq, probe.node_id, probe.boot, now)
+
+    def _choose_helpers(self, target: MemberEntry) -> list[MemberEntry]:
+        """Return the members that we ask to probe `target` on our behalf."""
+        state = self._state
 
         def can_help(entry: MemberEntry) -> bool:
-            return (
-                entry.state is MemberState.ALIVE
-                and entry.score < UNHEALTHY_SCORE
-                and entry not in (target, state.me)
-                and (target.is_leaf or self._is_in_reach(entry))
-            )
+            if entry is target or entry is state.me:
+                return False
+            if entry.state is not MemberState.ALIVE or entry.score >= UNHEALTHY_SCORE:
+                return False
+            return target.is_leaf or self._is_in_reach(entry)
 
         helpers = state.pick(state.settings.indirect_probes, can_help)
-        if target.is_leaf or state.me.is_leaf:
+        if state.involves_leaf(target):
             # A leaf may be cut off from all of its anchors. Both ends therefore also ask the next
             # members in the ring, to which the leaf's request opens the links that they need.
             leaf = target if target.is_leaf else state.me
-            nearby = (
-                state.table.entries[n] for n in state.table.anchors(leaf.node_id, 2 * ANCHORS)
-            )
-            helpers += (entry for entry in nearby if can_help(entry) and entry not in helpers)
-        for helper in helpers:
-            probe.asked[helper.boot] = None
-            state.send(
-                helper,
-                PingReq(
-                    probe.seq,
-                    probe.boot,
-                    probe.address.host,
-                    probe.address.port,
-                    int(left * 1000.0),
-                ),
-            )
-        if target.is_leaf:
-            return
-        if state.me.is_leaf:
-            state.out.overdue += self.monitor_links  # Only this end can replace them.
-        if state.linked.get(probe.node_id) != probe.boot:
-            state.dial(probe.address, probe.node_id, left, "probe", now)
-        elif state.route(target) == target.address:
-            self.ping(seq, probe.node_id, probe.boot, now)
+            for node_id in state.table.anchors(leaf.node_id, count=2 * ANCHORS):
+                nearby = state.table.entries[node_id]
+                if can_help(nearby) and nearby not in helpers:
+                    helpers.append(nearby)
+        return helpers
 
     def on_verdict(self, seq: int, now: float) -> None:
+        """End a probe that has run out of time, and accuse its target unless it has an excuse."""
+        state = self._state
         probe = self.end_probe(seq)
-        entry = self._state.table.entries.get(probe.node_id)
         if probe.streamed:
-            self._state.awareness.change(-1)
+            # The member is alive, but it has only responded over TCP.
+            state.awareness.change(-1)
             if probe.uses_udp:
                 self._mark_blocked(probe.node_id, now)
             return
-        if not self._state.may_accuse(now):
+        if not state.may_accuse(now):
             return
-        if not probe.uses_udp or probe.node_id in self._state.udp_blocked:
-            _, sent_at = self.pinged.get(seq, (None, inf))
-            if self._received_at(probe.node_id) > (sent_at + now) / 2:
-                return  # The member is still sending, so its ack is queued on a slow link.
-        if entry is not None and entry.is_leaf and probe.purpose is ProbePurpose.PERIODIC:
-            interval = self._state.settings.probe_interval
-            if now - entry.heard_at < 2 * LEAF_SILENCE * interval:
-                return  # Allow it one more probe, so that it can replace a dropped connection.
-        silent = [boot for boot in probe.asked if boot not in probe.nacks]
-        self._state.awareness.change(len(silent) if probe.asked else 1)
-        for boot in silent:
-            # This node may itself be partitioned. Probing the unresponsive helpers quickly reveals
-            # which other members are unreachable.
-            helper = self._state.table.boots.get(boot)
-            if helper is not None and helper.state is MemberState.ALIVE:
-                self.probe(helper, ProbePurpose.VERIFY, now)
+        if self._is_ack_queued(probe, now) or self._is_leaf_reconnecting(probe, now):
+            return
+
+        self._account_for_helpers(probe, now)
+        entry = state.table.entries.get(probe.node_id)
         if entry is None or not entry.is_live or entry.boot != probe.boot:
             return
         if probe.purpose is ProbePurpose.CONFIRM and entry.state is MemberState.SUSPECT:
             self.handler.declare_dead(entry, EvidenceKind.SILENCE, now)
         else:
             self.handler.accuse(
-                entry, entry.incarnation, self._state.me.node_id, EvidenceKind.SILENCE, now
+                entry, entry.incarnation, state.me.node_id, EvidenceKind.SILENCE, now
             )
+
+    def _is_ack_queued(self, probe: PendingProbe, now: float) -> bool:
+        """Return whether the target is still sending, so that its ack is queued on a slow link."""
+        relies_on_link = not probe.uses_udp or probe.node_id in self._state.udp_blocked
+        ping = self._pinged.get(probe.seq)
+        if not relies_on_link or ping is None:
+            return False
+        halfway = (ping.sent_at + now) / 2
+        return self._received_at(probe.node_id) > halfway
+
+    def _is_leaf_reconnecting(self, probe: PendingProbe, now: float) -> bool:
+        """Return whether to allow a leaf one more probe, in which to replace a dropped link."""
+        entry = self._state.table.entries.get(probe.node_id)
+        if entry is None or not entry.is_leaf or probe.purpose is not ProbePurpose.PERIODIC:
+            return False
+        return now - entry.heard_at < 2 * LEAF_SILENCE * self._state.settings.probe_interval
+
+    def _account_for_helpers(self, probe: PendingProbe, now: float) -> None:
+        """Draw conclusions about this node from the helpers that didn't even send a nack."""
+        state = self._state
+        if not probe.asked:
+            state.awareness.change(1)  # Nobody can tell us that the fault isn't ours.
+            return
+        silent = [boot for boot in probe.asked if boot not in probe.nacks]
+        state.awareness.change(len(silent))
+        for boot in silent:
+            # This node may itself be partitioned. Probing the unresponsive helpers quickly reveals
+            # which other members are unreachable.
+            helper = state.table.boots.get(boot)
+            if helper is not None and helper.state is MemberState.ALIVE:
+                self.probe(helper, ProbePurpose.VERIFY, now)
 
     def _mark_blocked(self, node_id: NodeId, now: float) -> None:
         state = self._state
         # One missed datagram is no reason to blame a firewall: the member may be busy or stopping.
-        is_repeated = any(state.table.entries[each].is_live for each in state.udp_blocked)
+        is_repeated = bool(state.blocked_peers())
         if is_repeated and not self._has_warned:
             self._has_warned = True
             state.out.emit(diagnostics.UdpBlocked(node_id))
-        if node_id not in state.udp_blocked and state.repairs.start(now):
-            state.send_buckets(node_id)  # Either side may have missed updates until now.
+        if node_id not in state.udp_blocked:
+            state.try_repair(node_id, now)  # Either side may have missed updates until now.
         state.udp_blocked[node_id] = None
 
     def _mark_unblocked(self, node_id: NodeId, now: float) -> None:
@@ -305,12 +365,14 @@ class Prober:
         # Losing the affected members doesn't show that UDP works, because they may soon be back.
         patience = 0.0 if node_id in state.udp_blocked else OUTAGE_MEMORY
         state.udp_blocked.pop(node_id, None)
-        affected = map(state.table.entries.__getitem__, state.udp_blocked)
-        if self._has_warned and not any(
-            entry.is_live or now - entry.since < patience for entry in affected
-        ):
-            self._has_warned = False
-            state.out.emit(diagnostics.UdpRestored())
+        if not self._has_warned:
+            return
+        for blocked_id in state.udp_blocked:
+            entry = state.table.entries[blocked_id]
+            if entry.is_live or now - entry.since < patience:
+                return  # The outage isn't over.
+        self._has_warned = False
+        state.out.emit(diagnostics.UdpRestored())
 
     def on_ping(self, ping: Ping, sender: GossipSender, now: float) -> None:
         if ping.target != self._state.me.boot:
@@ -326,51 +388,73 @@ class Prober:
                 self._state.out.send(sender.route, self._state.accusation(entry))
 
     def on_ack(self, ack: PingAck, sender: GossipSender, now: float) -> None:
+        """Handle an ack, which may be for our own probe, for another node's, or too late."""
         self._state.same_cluster(sender.boot, ack.cluster)
         entry = self._state.table.boots.get(sender.boot)
         if entry is not None:
             self._state.set_score(entry, ack.score)
+
         probe = self.probes.get(ack.seq)
         is_udp = sender.node_id is None
-        pinged = self.pinged.get(ack.seq)
-        if pinged is not None and pinged[0] == sender.boot and entry is not None and is_udp:
-            self._mark_unblocked(entry.node_id, now)
         # After an ack over TCP, the probe goes on to find out whether UDP works too.
         is_final = is_udp or (probe is not None and not probe.uses_udp)
-        if pinged is not None and pinged[0] == sender.boot and is_final:
-            # Include late acks in the RTT samples, so that the probe timeout adapts to slow
-            # members.
-            del self.pinged[ack.seq]
-            if sender.boot not in self.round_trips:
-                put_bounded(self.round_trips, sender.boot, RoundTrips())
-            self.round_trips[sender.boot].add(now - pinged[1])
+
+        # This doesn't depend on `probe`. Late acks count too, so that the timeout adapts to slow
+        # members.
+        ping = self._pinged.get(ack.seq)
+        if ping is not None and ping.target == sender.boot:
+            if is_udp and entry is not None:
+                self._mark_unblocked(entry.node_id, now)
+            if is_final:
+                del self._pinged[ack.seq]
+                self._add_round_trip(sender.boot, now - ping.sent_at)
+
         indirect = self.indirect_probes.get(ack.seq)
         if indirect is not None and indirect.target == sender.boot:
             self._end_indirect_probe(ack.seq)
             self._send_ack(indirect.seq, indirect.requester, now)
-        # Only accept an ack from the probe target or from one of the probe's helpers.
-        if probe is None or (sender.boot != probe.boot and sender.boot not in probe.asked):
+
+        if probe is not None:
+            self._acknowledge_probe(probe, ack, sender.boot, is_final=is_final)
+
+    def _add_round_trip(self, boot: BootId, seconds: float) -> None:
+        if boot not in self.round_trips:
+            put_bounded(self.round_trips, boot, RoundTrips())
+        self.round_trips[boot].add(seconds)
+
+    def _acknowledge_probe(
+        self, probe: PendingProbe, ack: PingAck, sender_boot: BootId, *, is_final: bool
+    ) -> None:
+        """Count an ack for one of our own probes, if it comes from the target or from a helper."""
+        state = self._state
+        is_direct = sender_boot == probe.boot
+        if not is_direct and sender_boot not in probe.asked:
             return
-        if sender.boot == probe.boot:
+        if is_direct:
             if is_final:
-                self._state.awareness.change(-1)
-            if ack.seq > self._state.settle_seq and ack.digest == self._state.table.digest.total:
-                self._state.settle_until = -inf
-        subject = self._state.table.entries.get(probe.node_id)
-        if subject is not None and subject.boot == probe.boot:
-            if probe.purpose is ProbePurpose.CONFIRM and subject.state is MemberState.SUSPECT:
-                notice = DeadNotice(subject.incarnation, int(MemberState.DEAD))
-                self._state.send(subject, notice)
-            self.responded(subject, streamed=not is_final and sender.boot == probe.boot)
+                state.awareness.change(-1)
+            is_after_stall = ack.seq > state.settle_seq
+            if is_after_stall and ack.digest == state.table.digest.total:
+                state.settle_until = -inf  # We have caught up, so the grace period can end.
+
+        target = state.table.entries.get(probe.node_id)
+        if target is not None and target.boot == probe.boot:
+            if probe.purpose is ProbePurpose.CONFIRM and target.state is MemberState.SUSPECT:
+                # A peer lists the member as dead, and only the member itself can refute that.
+                state.send(target, DeadNotice(target.incarnation, int(MemberState.DEAD)))
+            self.responded(target, streamed=is_direct and not is_final)
+        # If the target has only responded over TCP, keep waiting for its UDP ack.
         if is_final or not probe.streamed:
             self.end_probe(ack.seq)
 
     def responded(self, entry: MemberEntry, *, streamed: bool) -> None:
         """Discard the evidence against a member, because its current process has responded."""
         self.drop_evidence(entry.node_id)
-        if (suspicion := self._state.suspicions.get(entry.node_id)) is not None:
+        suspicion = self._state.suspicions.get(entry.node_id)
+        if suspicion is not None:
             suspicion.responded = True
-        if streamed and (seq := self.probing.get(entry.node_id)) is not None:
+        seq = self.probing.get(entry.node_id)
+        if streamed and seq is not None:
             self.probes[seq].streamed = True
 
     def on_nack(self, nack: PingNack, sender: GossipSender, now: float) -> None:
@@ -379,15 +463,20 @@ class Prober:
             if probe is not None and sender.boot in probe.asked:
                 probe.nacks[sender.boot] = None
             return
-        called = self.dead_pings.pop(nack.seq, None)
-        if called is not None and called == sender.address:
-            # A different process has taken over the dead member's address, so treat it as a seed.
-            self._state.dial_to_join(called, now)
-        other = self._state.table.boots.get(sender.boot)
-        if probe is not None and sender.address == probe.address and other is not None:
-            subject = self._state.table.entries.get(probe.node_id)
-            if subject is not None and other is not subject and subject.boot == probe.boot:
-                self.connection_refused(subject, now)
+
+        # Our ping has reached a different process than the one that we expected at its address.
+        dead_address = self.dead_pings.pop(nack.seq, None)
+        if dead_address == sender.address:
+            # That process has taken over a dead member's address, so treat it as a seed.
+            self._state.dial_to_join(sender.address, now)
+        if probe is None or sender.address != probe.address:
+            return
+        occupant = self._state.table.boots.get(sender.boot)
+        target = self._state.table.entries.get(probe.node_id)
+        if occupant is None or target is None:
+            return
+        if occupant is not target and target.boot == probe.boot:
+            self.connection_refused(target, now)
 
     def on_ping_req(self, request: PingReq, sender: GossipSender, now: float) -> None:
         if len(self.indirect_probes) >= INDIRECT_PROBES_MAX:
@@ -425,6 +514,13 @@ class Prober:
             ),
         )
 
+    def forget_process(self, node_id: NodeId) -> None:
+        """Cancel the probe and the investigation of a member whose process is gone."""
+        seq = self.probing.get(node_id)
+        if seq is not None:
+            self.end_probe(seq)
+        self.drop_evidence(node_id)
+
     def end_probe(self, seq: int) -> PendingProbe:
         """Remove a probe and its timers, and return it."""
         probe = self.probes.pop(seq)
@@ -435,11 +531,9 @@ class Prober:
 
     def start(self, now: float, *, immediately: bool = False) -> None:
         """Start probing after a random delay, so that nodes don't probe in lockstep."""
-        wait = (
-            0.0
-            if immediately
-            else self._state.settings.probe_interval * self._state.random.random()
-        )
+        wait = 0.0
+        if not immediately:
+            wait = self._state.settings.probe_interval * self._state.random.random()
         self._state.timers.set(("period", ""), now + wait)
 
     def stop(self) -> None:
@@ -461,7 +555,8 @@ class Prober:
 
     def check(self) -> None:
         """Assert every invariant."""
-        table, timers = self._state.table, self._state.timers
+        table = self._state.table
+        timers = self._state.timers
         assert self.probing == {probe.node_id: seq for seq, probe in self.probes.items()}
         for seq, probe in self.probes.items():
             entry = table.entries[probe.node_id]
@@ -474,7 +569,7 @@ class Prober:
             assert table.entries[node_id].is_live
 
     def investigate(
-        self, entry: MemberEntry, needed: int, now: float, *, dial: bool = True
+        self, entry: MemberEntry, now: float, *, needed: int = 2, dial: bool = True
     ) -> None:
         """Probe a member immediately, and also dial it unless `dial` is false.
 
@@ -484,12 +579,9 @@ class Prober:
             return
         if not self._may_judge(entry):
             return
-        investigation = self.investigations.get(entry.node_id)
-        if (
-            investigation is not None
-            and now - investigation.opened < self._state.settings.probe_interval
-        ):
-            return
+        ongoing = self.investigations.get(entry.node_id)
+        if ongoing is not None and now - ongoing.opened < self._state.settings.probe_interval:
+            return  # Starting over would discard the refusals that we have already counted.
         self.drop_evidence(entry.node_id)
         self.investigations[entry.node_id] = FailureEvidence(entry.boot, needed, opened=now)
         self.probe(entry, ProbePurpose.URGENT, now)
@@ -498,21 +590,21 @@ class Prober:
 
     def on_evidence_dial(self, node_id: NodeId, now: float) -> None:
         entry = self._state.table.entries[node_id]
-        round_trips = self.round_trips.get(entry.boot)
-        high = round_trips.recent_max if round_trips is not None else None
-        wait = max(DIAL_TIMEOUT_MIN, 3.0 * (high or 0.0))
+        round_trip = self._slowest_round_trip(entry) or 0.0
+        wait = max(DIAL_TIMEOUT_MIN, 3.0 * round_trip)
         self._state.dial(entry.address, entry.node_id, wait, "evidence", now)
 
     def connection_refused(self, entry: MemberEntry, now: float) -> None:
         """Count a refused dial, or a response from a different process at the member's address."""
         if not entry.is_leaf:
-            self.investigate(entry, 2, now, dial=False)
+            self.investigate(entry, now, dial=False)
         elif entry.node_id in self._state.linked:
             return  # A leaf's address may never have worked. It only counts after losing the link.
         investigation = self.investigations.get(entry.node_id)
         if investigation is None:
             return
-        if not investigation.refused(now):
+        is_conclusive = investigation.refused(now)
+        if not is_conclusive:
             self._state.timers.set(("evidence_dial", entry.node_id), now + evidence.REFUSAL_SPACING)
             return
         self.drop_evidence(entry.node_id)
@@ -523,10 +615,10 @@ class Prober:
 
     def dial_timed_out(self, entry: MemberEntry, now: float) -> None:
         investigation = self.investigations.get(entry.node_id)
-        if (
-            investigation is None
-            or self._state.timers.due_at(("evidence_dial", entry.node_id)) is not None
-        ):
+        is_redial_scheduled = (
+            self._state.timers.due_at(("evidence_dial", entry.node_id)) is not None
+        )
+        if investigation is None or is_redial_scheduled:
             return
         wait = investigation.timed_out()
         if wait is None:
@@ -550,6 +642,6 @@ class Prober:
             return
         if kind is EvidenceKind.REFUSED:
             if self._state.me.node_id not in self._state.suspicions[entry.node_id].refused:
-                self.investigate(entry, 1, now)
+                self.investigate(entry, now, needed=1)
         elif entry.node_id not in self.probing:
             self.probe(entry, ProbePurpose.VERIFY, now)

@@ -10,6 +10,7 @@ been verified.
 from __future__ import annotations
 
 from math import inf
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,7 +38,20 @@ def record_hash(body: bytes, signer: AnnouncementSigner | None = None) -> int:
         signer: If given, a cryptographic hash is used, because signatures cover only the hash and
             not the record itself.
     """
-    return (u64(body) if signer is None else secure_u64(body)) or 1 if body else 0
+    if not body:
+        return 0
+    hash = u64(body) if signer is None else secure_u64(body)
+    return hash or 1  # Don't let a record pass for an empty one.
+
+
+class _PartRequest(NamedTuple):
+    source: NodeId
+    sent_at: float
+
+
+class _PartDelivery(NamedTuple):
+    requested_at: float
+    arrived_at: float
 
 
 class PendingPull(msgspec.Struct):
@@ -50,8 +64,8 @@ class PendingPull(msgspec.Struct):
     body: bytearray = msgspec.field(default_factory=bytearray)
     has_started: bool = False
     """False while the transfer is waiting for room in the memory budget."""
-    asked: tuple[NodeId, float] | None = None
-    """The recipient and the time of the outstanding request."""
+    asked: _PartRequest | None = None
+    """The outstanding request, if any."""
 
     def add(self, offset: int, part: bytes) -> bool:
         """Append `part` if it is the next expected chunk, and return whether it was accepted."""
@@ -75,8 +89,8 @@ class RecordFetcher:
         """Total size of the records whose transfer has started."""
         self._next_drop = -inf
         """The earliest time at which records of departed members may be evicted again."""
-        self._delivered: dict[NodeId, tuple[float, float]] = {}
-        """For each source, when its latest part was requested and when it arrived."""
+        self._delivered: dict[NodeId, _PartDelivery] = {}
+        """The latest part that each source has delivered."""
 
     @property
     def is_busy(self) -> bool:
@@ -84,11 +98,15 @@ class RecordFetcher:
         return bool(self._pulls)
 
     def start(self, entry: MemberEntry, sender: GossipSender | None, now: float) -> None:
+        """Schedule a fetch of the member's announced record, preferably from `sender`."""
         pending = self._pulls.get(entry.node_id)
         if pending is not None and pending.hash == entry.announced_hash:
             return
-        forwarder = self._state.table.boots.get(sender.boot) if sender is not None else None
-        source = forwarder.node_id if forwarder is not None and forwarder.is_live else entry.node_id
+        source = entry.node_id
+        if sender is not None:
+            forwarder = self._state.table.boots.get(sender.boot)
+            if forwarder is not None and forwarder.is_live:
+                source = forwarder.node_id
         self.stop(entry.node_id)
         self._pulls[entry.node_id] = PendingPull(entry.announced_hash, entry.announced_size, source)
         self._state.timers.set(
@@ -96,6 +114,7 @@ class RecordFetcher:
         )
 
     def on_pull(self, owner: NodeId, now: float) -> None:
+        """Request the next part of a member's record, and set a timer to try again."""
         pull = self._pulls[owner]
         if not pull.has_started:
             if not self._has_room(pull.size, now):
@@ -105,18 +124,21 @@ class RecordFetcher:
             self._reserved += pull.size
         if not self._is_queued(pull, now):
             self._state.out.stream(pull.source, RecordPull(owner, pull.hash, len(pull.body)))
+            pull.asked = _PartRequest(pull.source, now)
             # If this request times out, fall back to fetching the record from its owner.
-            pull.asked, pull.source = (pull.source, now), self._fallback(owner)
+            pull.source = self._fallback(owner)
         self._state.timers.set(("pull", owner), now + self._state.settings.exchange_timeout)
 
     def _is_queued(self, pull: PendingPull, now: float) -> bool:
         """Return whether a slow link is still delivering the parts that were requested earlier."""
         if pull.asked is None:
             return False
-        asked_at, arrived_at = self._delivered.get(pull.asked[0], (inf, -inf))
-        return (
-            asked_at <= pull.asked[1] and now < arrived_at + self._state.settings.exchange_timeout
-        )
+        delivery = self._delivered.get(pull.asked.source)
+        if delivery is None:
+            return False
+        is_ahead_of_ours = delivery.requested_at <= pull.asked.sent_at
+        is_recent = now < delivery.arrived_at + self._state.settings.exchange_timeout
+        return is_ahead_of_ours and is_recent
 
     def _fallback(self, owner: NodeId) -> NodeId:
         """Return the owner, or an anchor if either node is a leaf and they have no link."""
@@ -124,7 +146,9 @@ class RecordFetcher:
         leaf = state.me if state.me.is_leaf else state.table.entries[owner]
         if owner in state.linked or not leaf.is_leaf:
             return owner
-        anchors = [n for n in state.table.anchors(leaf.node_id) if n != state.me.node_id]
+        anchors = [
+            anchor for anchor in state.table.anchors(leaf.node_id) if anchor != state.me.node_id
+        ]
         return state.random.choice(anchors) if anchors else owner
 
     def _has_room(self, size: int, now: float) -> bool:
@@ -171,41 +195,46 @@ class RecordFetcher:
     def on_record_part(
         self, part: RecordPart, sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
-        pull = self._pulls.get(part.node_id)
+        """Add a part that `node_id` has sent to its transfer, and request the next one."""
+        owner = part.node_id
+        pull = self._pulls.get(owner)
         if pull is None or not pull.has_started or pull.hash != part.hash:
             return
-        if part.size == 0:
-            # If even the owner can't supply the record, the record has been superseded and a newer
-            # update will follow.
+        if part.size == 0:  # The sender doesn't have this record.
             pull.asked = None
-            soon = PULL_SPREAD if node_id != part.node_id else self._state.settings.probe_interval
-            self._state.timers.set(("pull", part.node_id), now + soon)
+            # If even the owner can't supply the record, the record has been superseded and a newer
+            # update will follow, so there is no hurry.
+            delay = self._state.settings.probe_interval if node_id == owner else PULL_SPREAD
+            self._state.timers.set(("pull", owner), now + delay)
             return
         if not pull.add(part.offset, part.body):
             return
+
         if pull.asked is not None:
-            put_bounded(self._delivered, node_id, (pull.asked[1], now))
+            put_bounded(self._delivered, node_id, _PartDelivery(pull.asked.sent_at, now))
             pull.asked = None
-        if not pull.is_complete:
-            pull.source = node_id
-            self.on_pull(part.node_id, now)
-            return
+        if pull.is_complete:
+            self._complete(owner, pull, now)
+        else:
+            pull.source = node_id  # This node evidently has the record, so don't fall back.
+            self.on_pull(owner, now)
+
+    def _complete(self, owner: NodeId, pull: PendingPull, now: float) -> None:
+        """Store a fully transferred record, or start over later if its hash is wrong."""
+        state = self._state
         body = bytes(pull.body)
-        if record_hash(body, self._state.signer) != pull.hash:
-            self._state.out.emit(diagnostics.GossipDropped("record"))
+        if record_hash(body, state.signer) != pull.hash:
+            state.out.emit(diagnostics.GossipDropped("record"))
             pull.body.clear()
-            self._state.timers.set(
-                ("pull", part.node_id), now + self._state.settings.probe_interval
-            )
+            state.timers.set(("pull", owner), now + state.settings.probe_interval)
             return
-        entry = self._state.table.entries[part.node_id]
-        self.stop(part.node_id)
-        self._state.table.set_record(entry, body, part.hash)
-        self._state.out.emit(diagnostics.MemberUpdated(part.node_id))
+        self.stop(owner)
+        state.table.set_record(state.table.entries[owner], body, pull.hash)
+        state.out.emit(diagnostics.MemberUpdated(owner))
 
     def check(self) -> None:
         """Assert every invariant."""
-        assert self._reserved == sum(p.size for p in self._pulls.values() if p.has_started)
+        assert self._reserved == sum(pull.size for pull in self._pulls.values() if pull.has_started)
         for node_id, pull in self._pulls.items():
             assert pull.hash == self._state.table.entries[node_id].announced_hash
             assert len(pull.body) <= pull.size

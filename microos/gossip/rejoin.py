@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from microos._base.backoff import jittered
 from microos._base.types import Address
-from microos.gossip.members import MemberState
+from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.prober import Prober
 from microos.gossip.reconnect import (
     EAGER_DELAY_MAX,
@@ -33,14 +33,15 @@ class Rejoiner:
 
     def join(self, addresses: Sequence[Address], now: float) -> None:
         """Add seeds, which are retried indefinitely."""
-        seeds, timers = self._state.seeds, self._state.timers
+        seeds = self._state.seeds
         for position, address in enumerate(addresses[:SEEDS_MAX]):
             if address == self._state.me.address:
                 continue
             if len(seeds) >= SEEDS_MAX and address not in seeds:
-                self.remove([next(iter(seeds))])
+                oldest = next(iter(seeds))
+                self.remove([oldest])
             seeds[address] = Seed(now)
-            timers.set(("seed", address), now + position * SEED_SPACING)
+            self._state.timers.set(("seed", address), now + position * SEED_SPACING)
 
     def remove(self, addresses: Sequence[Address]) -> None:
         """Stop trying the seeds at `addresses`."""
@@ -81,28 +82,38 @@ class Rejoiner:
         former_members = self._state.former_members
         if self._state.table.size > 1 or not former_members:
             return
-        for known in self._state.random.sample(former_members, min(3, len(former_members))):
-            self._state.dial_to_join(known.address, now)
+        for member in self._state.random.sample(former_members, min(3, len(former_members))):
+            self._state.dial_to_join(member.address, now)
         interval = jittered(self._state.settings.reconnect_interval, JITTER, self._state.random)
         self._state.timers.set(("dial_former", ""), now + interval)
 
     def on_ping_dead(self, _: object, now: float) -> None:
         """Ping a random dead member, in case it was only cut off by a network partition."""
-        interval = self._state.settings.reconnect_interval
-        self._state.timers.set(
-            ("ping_dead", ""), now + jittered(interval, JITTER, self._state.random)
-        )
-        probability = reconnect_probability(self._state.table.dead, self._state.table.size - 1)
-        if not self._state.table.dead or self._state.random.random() >= probability:
+        state = self._state
+        interval = state.settings.reconnect_interval
+        state.timers.set(("ping_dead", ""), now + jittered(interval, JITTER, state.random))
+
+        entry = self._choose_dead(now)
+        if entry is None or entry.address == state.me.address:
             return
-        dead = [e for e in self._state.table.entries.values() if e.state is MemberState.DEAD]
-        entry = self._state.random.choice(dead)
-        if now - entry.since > LONG_DEAD:
-            rarely = interval / LONG_DEAD_INTERVAL
-            if self._state.random.random() >= rarely:
-                return
-        if entry.address == self._state.me.address or entry.is_leaf:
+        if entry.is_leaf:
             return  # A leaf reconnects by itself.
-        seq = self._state.next_seq()
+        seq = state.next_seq()
         put_bounded(self._prober.dead_pings, seq, entry.address)
-        self._prober.ping_member(seq, entry, now, over_link=bool(self._state.udp_blocked))
+        self._prober.ping_member(seq, entry, now, over_link=bool(state.udp_blocked))
+
+    def _choose_dead(self, now: float) -> MemberEntry | None:
+        """Return the dead member to ping in this interval, or None to leave it to other nodes."""
+        state = self._state
+        if not state.table.dead:
+            return None
+        probability = reconnect_probability(state.table.dead, alive=state.table.size - 1)
+        if state.random.random() >= probability:
+            return None
+        dead = [entry for entry in state.other_entries() if entry.state is MemberState.DEAD]
+        entry = state.random.choice(dead)
+        if now - entry.since > LONG_DEAD:
+            long_dead_probability = state.settings.reconnect_interval / LONG_DEAD_INTERVAL
+            if state.random.random() >= long_dead_probability:
+                return None
+        return entry

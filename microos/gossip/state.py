@@ -15,7 +15,7 @@ while UDP is blocked, the links to the monitored members and to a few random oth
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from math import inf
 from typing import Any, Protocol, TypeVar
 
@@ -95,7 +95,9 @@ def signed_part(update: AliveUpdate | UserState) -> bytes:
     The signature covers the member record's hash rather than the record itself.
     """
     bare = replace(update, signature=b"")
-    return encode(replace(bare, inline_record=b"") if isinstance(bare, AliveUpdate) else bare)
+    if isinstance(bare, AliveUpdate):
+        bare = replace(bare, inline_record=b"")
+    return encode(bare)
 
 
 class GossipState:
@@ -112,13 +114,17 @@ class GossipState:
         remembered: MemberFile | None,
         signer: AnnouncementSigner | None = None,
     ) -> None:
+        if remembered is None:
+            remembered = MemberFile(reserved=Incarnation(0))
         self.signer = signer
-        reserved = remembered.reserved if remembered is not None else 0
         self.settings = settings
         self.random = random
         self.now = now
         """The time passed to the current call into the core."""
-        incarnation = Incarnation(max(reserved + 1, wall_ms))
+
+        # Our announcements must override those of our previous run. The member file guarantees
+        # that, and the wall clock stands in for it on a node that has none.
+        incarnation = Incarnation(max(remembered.reserved + 1, wall_ms))
         self.me = MemberEntry(
             node_id=me.node_id,
             boot=me.boot,
@@ -130,48 +136,66 @@ class GossipState:
             since=now,
             content_incarnation=incarnation,
         )
+        self.reserved: int = remembered.reserved
+        """The highest incarnation that this node may use without updating the member file."""
+        self._signed_incarnation = -1
+        """The incarnation for which this node's cached signature was computed."""
         self.table = GossipTable()
         self.table.add(self.me)
+        self.timers = TimerHeap()
+        self.out = GossipOutbox(settings.datagram_size)
+
+        # Telling clusters apart.
         self.cluster = 0
+        """The hash of the cluster ID, or 0 if it isn't known yet."""
         self.cluster_from: NodeId | None = None
         """The member whose cluster ID we have provisionally adopted, if any."""
-        self.timers = TimerHeap()
+        self.foreign: dict[BootId, int] = {}
+        """Processes from other clusters, with the hash of their cluster ID."""
+
+        # Spreading updates.
         self.queue = BroadcastQueue()
-        self.out = GossipOutbox(settings.datagram_size)
-        self.awareness = Awareness(score_count=HEALTH_SCORES, interval=settings.probe_interval)
+        self._unflooded: dict[Subject, DatagramMessage] = {}
+        self.changes = 0
+        """Number of updates that changed the table."""
+        self._changed_at = -inf
         self.repairs = RepairScheduler(
             interval=settings.probe_interval, tick=min(settings.gossip_interval, 1.0)
         )
+
+        # Detecting failures.
+        self.awareness = Awareness(score_count=HEALTH_SCORES, interval=settings.probe_interval)
         self.suspicions: dict[NodeId, Suspicion] = {}
+        self.seq = random.randrange(1 << 62)
+        """The sequence number of the last ping."""
+        self.settle_until = -inf
+        """The end of the grace period after a stall, during which this node accuses nobody."""
+        self.settle_seq = 0
+        """The sequence number of the last ping that was sent before the stall."""
+
+        # Reaching other nodes.
         self.linked: dict[NodeId, BootId] = {}
+        """The processes to which this node has a link."""
         self.udp_blocked: dict[NodeId, None] = {}
         """Members whose last response to a probe came only over TCP."""
-        self._unflooded: dict[Subject, DatagramMessage] = {}
-        self.foreign: dict[BootId, int] = {}
-        """Processes from other clusters, with the hash of their cluster ID."""
+        self.dialing: dict[tuple[Address, str], float] = {}
+        """When each pending dial counts as lost, by address and purpose."""
+
+        # Joining the cluster.
         self.seeds: dict[Address, Seed] = {}
         self.joining: dict[Address, None] = {}
         """Addresses that are being dialed for a push/pull."""
         self.join_outcomes: dict[Address, JoinOutcome] = {}
         """The outcome of the last join attempt at each address."""
         self.former_members = tuple(
-            known
-            for known in (remembered.members if remembered is not None else ())
-            if known.node_id != me.node_id and known.address != me.address
+            member
+            for member in remembered.members
+            if member.node_id != me.node_id and member.address != me.address
         )
         """The other members from this node's previous run, including dead ones."""
         self.has_saved_others = False
         """Whether the member file lists any other members."""
-        self.changes = 0
-        """Number of updates that changed the table."""
-        self.settle_until = -inf
-        self.settle_seq = 0
-        self.reserved = reserved
-        self.seq = random.randrange(1 << 62)
-        self.dialing: dict[tuple[Address, str], float] = {}
-        self._changed_at = -inf
-        self._signed_incarnation = -1
-        """The incarnation for which this node's cached signature was computed."""
+
         self.reserve_incarnations()
 
     @property
@@ -183,14 +207,30 @@ class GossipState:
         """Return whether this node may suspect peers. False if it has left or just stalled."""
         return now >= self.settle_until and not self.has_left
 
+    def other_entries(self) -> Iterator[MemberEntry]:
+        """Yield the entries of all other members, including those that are dead or have left."""
+        return (entry for entry in self.table.entries.values() if entry is not self.me)
+
+    def involves_leaf(self, entry: MemberEntry) -> bool:
+        """Return whether this node or the given member is a leaf, so that they never use UDP."""
+        return entry.is_leaf or self.me.is_leaf
+
+    def forget_cluster(self) -> None:
+        """Give up the cluster ID that we adopted provisionally."""
+        self.cluster = 0
+        self.cluster_from = None
+
     def same_cluster(self, boot: BootId, hash: int) -> bool:
-        """Return True if `boot` is in this cluster, or if either cluster ID is unknown."""
+        """Return True if `boot` is in this cluster, or if either cluster ID is unknown.
+
+        The verdict is remembered in `foreign`, because most updates don't name their cluster.
+        """
         if self.cluster_from is not None and hash not in (0, self.cluster):
             source = self.table.entries.get(self.cluster_from)
             if source is not None and source.boot == boot:
                 # We adopted our provisional cluster ID from this member, which now reports a
                 # different ID.
-                self.cluster, self.cluster_from = 0, None
+                self.forget_cluster()
         if not hash or not self.cluster or hash == self.cluster:
             self.foreign.pop(boot, None)
             return True
@@ -219,7 +259,8 @@ class GossipState:
         return replace(update, signature=self.signer.sign(signed_part(update)))
 
     def _alive_of(self, entry: MemberEntry) -> AliveUpdate:
-        here = entry.body_hash == entry.announced_hash
+        has_record = entry.body_hash == entry.announced_hash
+        can_inline = has_record and len(entry.body) <= limits.BRIEF_MAX
         return AliveUpdate(
             node_id=entry.node_id,
             boot=entry.boot,
@@ -230,7 +271,7 @@ class GossipState:
             labels=entry.labels,
             record_hash=entry.announced_hash,
             record_size=entry.announced_size,
-            inline_record=entry.body if here and len(entry.body) <= limits.BRIEF_MAX else b"",
+            inline_record=entry.body if can_inline else b"",
             signature=entry.signature,
         )
 
@@ -266,12 +307,14 @@ class GossipState:
     def on_eager(self, _: object, now: float) -> None:
         self._flood()
         if not self.me.is_leaf:
-            self._flush(now, tick=False)
+            self._flush(now, is_periodic=False)
 
     def _flood(self) -> None:
         """Send the new updates over the links that stand in for UDP, if there are any."""
-        updates, self._unflooded = self._unflooded, {}
-        targets = [n for n in self.table.leaves_of(self.me.node_id) if n in self.linked]
+        updates = self._unflooded
+        self._unflooded = {}
+        leaves = self.table.leaves_of(self.me.node_id)
+        targets = [leaf_id for leaf_id in leaves if leaf_id in self.linked]
         blocked = self.blocked_peers()
         if blocked or self.me.is_leaf:
             targets += self.monitored()
@@ -284,10 +327,9 @@ class GossipState:
 
     def monitored(self) -> list[NodeId]:
         """Return the members that this node keeps a link to, and probes most often."""
-        me = self.me
-        return (
-            self.table.anchors(me.node_id) if me.is_leaf else self.table.successors(me.node_id, 2)
-        )
+        if self.me.is_leaf:
+            return self.table.anchors(self.me.node_id)
+        return self.table.successors(self.me.node_id, count=2)
 
     def blocked_peers(self) -> list[NodeId]:
         """Return the live members that UDP doesn't reach."""
@@ -306,42 +348,53 @@ class GossipState:
         self.out.send(self.route(entry), message)
 
     def on_tick(self, _: object, now: float) -> None:
-        self._flush(now, tick=True)
+        self._flush(now, is_periodic=True)
 
-    def _flush(self, now: float, *, tick: bool) -> None:
+    def _flush(self, now: float, *, is_periodic: bool) -> None:
+        """Gossip the queued updates to a few random members, and schedule the next round.
+
+        A periodic round tries to send every queued update once, whereas an eager one stops as soon
+        as all new updates have been sent.
+        """
         targets = self.pick(self.settings.gossip_fanout, lambda entry: True)
         if not targets:
             # There are no peers to gossip to, and any node that joins later receives the whole
             # member table by push/pull.
             self.queue.clear()
             return
-        # A periodic gossip round tries to send every queued update once, whereas an eager flush
-        # stops as soon as all new updates have been sent.
-        for number in range(min(PACKETS_MAX, 1 + self.queue.size // self.out.room)):
-            if not tick and not self.queue.has_fresh:
+
+        packet_count = min(PACKETS_MAX, 1 + self.queue.size // self.out.room)
+        needs_digest = is_periodic and now - self._changed_at < DIGEST_TIME
+        for number in range(packet_count):
+            if not is_periodic and not self.queue.has_fresh:
                 break
-            head: list[bytes] = []
-            if tick and number == 0 and now - self._changed_at < DIGEST_TIME:
-                digest = self.table.digest
-                head.append(encode(DigestMessage(digest.total, digest.count)))
-            parts = head + self.queue.fill(
-                self.out.room - sum(map(len, head)),
-                count=MESSAGES_MAX - len(head),
-                limit=self.limit,
-                copies=len(targets),
-            )
+            parts = self._fill_packet(len(targets), with_digest=needs_digest and number == 0)
             if not parts:
                 break
+            payload = pack(parts)
             for target in targets:
-                self.out.packet(target.address, pack(parts))
-        if self.queue:
-            if tick or self.timers.due_at(("tick", "")) is None:
-                self.timers.set(("tick", ""), now + self.settings.gossip_interval)
-        else:
+                self.out.packet(target.address, payload)
+
+        # An eager round leaves a running timer alone, or a stream of new updates would keep
+        # postponing the retransmission of older ones.
+        if not self.queue:
             self.timers.cancel(("tick", ""))
+        elif is_periodic or self.timers.due_at(("tick", "")) is None:
+            self.timers.set(("tick", ""), now + self.settings.gossip_interval)
+
+    def _fill_packet(self, copies: int, *, with_digest: bool) -> list[bytes]:
+        """Return the encoded messages of a gossip packet that goes to `copies` members."""
+        parts: list[bytes] = []
+        if with_digest:
+            digest = self.table.digest
+            parts.append(encode(DigestMessage(digest.total, digest.count)))
+        room = self.out.room - sum(map(len, parts))
+        count = MESSAGES_MAX - len(parts)
+        return parts + self.queue.fill(room, count=count, limit=self.limit, copies=copies)
 
     @property
     def limit(self) -> int:
+        """How many times this node transmits each update."""
         return retransmit_limit(self.table.size, self.settings.retransmit_factor)
 
     def pick(self, count: int, usable: Callable[[MemberEntry], bool]) -> list[MemberEntry]:
@@ -349,21 +402,31 @@ class GossipState:
 
         Leaves are never picked, and a leaf only picks its anchors.
         """
+        if self.me.is_leaf:
+            return self._pick_among(self.monitored(), count, usable)
         ring = self.table.ring
-        if self.me.is_leaf or len(ring) <= 4 * count + 4:
+        attempts = 4 * count + 4
+        if len(ring) <= attempts:
             # In a small cluster, random sampling often misses usable members (memberlist#350).
-            among = self.monitored() if self.me.is_leaf else [node_id for _, node_id in ring]
-            entries = map(self.table.entries.__getitem__, among)
-            found = [e for e in entries if e is not self.me and usable(e)]
-            return self.random.sample(found, min(count, len(found)))
+            return self._pick_among([position.node_id for position in ring], count, usable)
+
+        # In a large one, sampling spares us a scan of the whole table.
         picked: dict[NodeId, MemberEntry] = {}
-        for _ in range(4 * count + 4):
-            entry = self.table.entries[ring[self.random.randrange(len(ring))][1]]
+        for _ in range(attempts):
+            position = ring[self.random.randrange(len(ring))]
+            entry = self.table.entries[position.node_id]
             if entry is not self.me and entry.node_id not in picked and usable(entry):
                 picked[entry.node_id] = entry
                 if len(picked) == count:
                     break
         return list(picked.values())
+
+    def _pick_among(
+        self, node_ids: list[NodeId], count: int, usable: Callable[[MemberEntry], bool]
+    ) -> list[MemberEntry]:
+        entries = [self.table.entries[node_id] for node_id in node_ids]
+        candidates = [entry for entry in entries if entry is not self.me and usable(entry)]
+        return self.random.sample(candidates, min(count, len(candidates)))
 
     def others_at(self, address: Address) -> list[MemberEntry]:
         """Return the live peers that listen at `address`."""
@@ -373,7 +436,9 @@ class GossipState:
         """Return whether a live peer listens at `address`. A leaf's claim needs a dial as proof."""
         outcome = self.join_outcomes.get(address)
         reached = outcome.node_id if outcome is not None else None
-        return any(not e.is_leaf or e.node_id == reached for e in self.others_at(address))
+        return any(
+            not entry.is_leaf or entry.node_id == reached for entry in self.others_at(address)
+        )
 
     def next_seq(self) -> int:
         """Return a ping sequence number that is unique within this process."""
@@ -415,6 +480,11 @@ class GossipState:
         """Start an anti-entropy repair with a peer."""
         self.out.stream(node_id, BucketDigests(self.cluster, tuple(self.table.digest.buckets)))
 
+    def try_repair(self, node_id: NodeId, now: float) -> None:
+        """Start an anti-entropy repair with a peer, unless we have only just started one."""
+        if self.repairs.start(now):
+            self.send_buckets(node_id)
+
     def reserve_incarnations(self) -> None:
         """Reserve more incarnations once half of the reserved range has been used."""
         if self.me.incarnation > self.reserved - INCARNATIONS_RESERVED // 2:
@@ -437,16 +507,15 @@ class GossipState:
 
     def save(self) -> None:
         """Write the member file."""
-        known = tuple(
-            SavedMember(e.node_id, e.name, e.address, e.state)
-            for e in self.table.entries.values()
-            if e is not self.me and e.state is not MemberState.LEFT
-            if e.address.host and not e.is_leaf
-        )
+        members = []
+        for entry in self.other_entries():
+            is_dialable = entry.address.host and not entry.is_leaf
+            if is_dialable and entry.state is not MemberState.LEFT:
+                members.append(SavedMember(entry.node_id, entry.name, entry.address, entry.state))
         # Keep the member list from the previous run until at least one peer has been discovered.
-        members = known[:SAVED_MAX] or self.former_members
-        self.has_saved_others = bool(members)
-        self.out.persist = MemberFile(Incarnation(self.reserved), members)
+        saved = tuple(members[:SAVED_MAX]) or self.former_members
+        self.has_saved_others = bool(saved)
+        self.out.persist = MemberFile(Incarnation(self.reserved), saved)
 
 
 def put_bounded(memory: dict[Any, Any], key: object, value: object) -> None:

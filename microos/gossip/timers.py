@@ -36,21 +36,29 @@ class TimerHeap:
 
     def due_at(self, key: Key) -> float | None:
         """Return when the timer for `key` is due, or None if it isn't set."""
-        found = self._live.get(key)
-        return None if found is None else found[0]
+        timer = self._live.get(key)
+        if timer is None:
+            return None
+        due, _ = timer
+        return due
 
     @property
     def deadline(self) -> float:
         """When the earliest timer is due, or infinity if none is set."""
-        while self._heap and not self._is_live(self._heap[0]):
+        while self._heap:
+            earliest = self._heap[0]
+            if self._is_live(earliest):
+                due, _, _ = earliest
+                return due
             heappop(self._heap)
-        return self._heap[0][0] if self._heap else inf
+        return inf
 
     def pop(self, now: float) -> Key | None:
         """Remove and return the first timer due at `now`, or None if none is due."""
         if self.deadline > now:
             return None
-        key = heappop(self._heap)[2]
+        # Reading `deadline` has removed any stale entries from the top of the heap.
+        _, _, key = heappop(self._heap)
         del self._live[key]
         return key
 
@@ -64,8 +72,8 @@ class TimerHeap:
 
     def check(self) -> None:
         """Assert that every timer is in the heap exactly once."""
-        found = [entry for entry in self._heap if self._is_live(entry)]
-        assert len(found) == len(self._live)
+        live_entries = [entry for entry in self._heap if self._is_live(entry)]
+        assert len(live_entries) == len(self._live)
 
     def _is_live(self, entry: tuple[float, int, Key]) -> bool:
         due, number, key = entry

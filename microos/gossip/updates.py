@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import inf
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -26,8 +25,10 @@ from microos.gossip.members import (
     VERSION_MAX,
     MemberEntry,
     MemberState,
+    StoredUserState,
 )
 from microos.gossip.messages import (
+    ACCUSERS_MAX,
     AliveUpdate,
     DatagramMessage,
     DeadNotice,
@@ -88,17 +89,23 @@ class UpdateHandler:
         Accusations aren't signed, because a live member can simply refute them. Stale announcements
         have no effect and aren't verified, so each signature is verified at most once.
         """
-        signer, table = self._state.signer, self._state.table
-        if signer is None or not isinstance(update, AliveUpdate | UserState):
+        signer = self._state.signer
+        if signer is None:
             return True
-        if isinstance(update, AliveUpdate):
-            node_id, entry = update.node_id, table.entries.get(update.node_id)
-            is_new = entry is None or update.incarnation > entry.content_incarnation
-        else:
-            entry = table.boots.get(update.boot)
-            if entry is None:
-                return True  # Updates for an unknown boot ID are ignored anyway.
-            node_id, is_new = entry.node_id, update.version > entry.states.get(update.kind, (0,))[0]
+        table = self._state.table
+        match update:
+            case AliveUpdate():
+                node_id = update.node_id
+                entry = table.entries.get(node_id)
+                is_new = entry is None or update.incarnation > entry.content_incarnation
+            case UserState():
+                entry = table.boots.get(update.boot)
+                if entry is None:
+                    return True  # Updates for an unknown boot ID are ignored anyway.
+                node_id = entry.node_id
+                is_new = update.version > entry.state_version(update.kind)
+            case _:
+                return True
         if is_new and not signer.is_valid(node_id, signed_part(update), update.signature):
             self._state.out.emit(diagnostics.GossipDropped("proof"))
             return False
@@ -111,26 +118,30 @@ class UpdateHandler:
         can't lock out a live member, while tables that are several steps apart still converge.
         """
         if isinstance(update, UserState):
-            if update.version <= VERSION_MAX:
-                return update
-            entry = self._state.table.boots.get(update.boot)
-            known = entry.states.get(update.kind, (0, b""))[0] if entry is not None else 0
-            by_itself = sender.boot == update.boot
-            version = _clamp_number(
-                update.version, known, VERSION_MAX, entry, now, always=by_itself
-            )
-            return replace(update, version=version)
+            return self._clamp_version(update, sender, now)
         if update.incarnation <= INCARNATION_MAX:
             return update
         entry = self._state.table.entries.get(update.node_id)
-        known = (entry or self._state.me).incarnation
-        by_itself = isinstance(update, AliveUpdate) and sender.boot == update.boot
-        number = _clamp_number(
-            update.incarnation, known, INCARNATION_MAX, entry, now, always=by_itself
+        # We have no incarnation for an unknown member, so our own has to serve as the yardstick.
+        current = self._state.me.incarnation if entry is None else entry.incarnation
+        is_first_hand = isinstance(update, AliveUpdate) and sender.boot == update.boot
+        incarnation = _clamp_number(
+            update.incarnation, current, INCARNATION_MAX, entry, now, is_first_hand=is_first_hand
         )
-        return replace(update, incarnation=Incarnation(number))
+        return replace(update, incarnation=Incarnation(incarnation))
 
-    def on_update(self, message: Any, sender: GossipSender | None, now: float) -> None:
+    def _clamp_version(self, update: UserState, sender: GossipSender, now: float) -> UserState:
+        if update.version <= VERSION_MAX:
+            return update
+        entry = self._state.table.boots.get(update.boot)
+        current = 0 if entry is None else entry.state_version(update.kind)
+        is_first_hand = sender.boot == update.boot
+        version = _clamp_number(
+            update.version, current, VERSION_MAX, entry, now, is_first_hand=is_first_hand
+        )
+        return replace(update, version=version)
+
+    def on_update(self, message: Record, sender: GossipSender | None, now: float) -> None:
         match message:
             case AliveUpdate():
                 self.on_alive(message, sender, now)
@@ -142,77 +153,107 @@ class UpdateHandler:
                 self.on_user_state(message, now)
 
     def on_alive(self, update: AliveUpdate, sender: GossipSender | None, now: float) -> None:
-        if update.node_id == self._state.me.node_id:
+        """Apply a member's announcement. `sender` may merely be passing it on."""
+        state = self._state
+        if update.node_id == state.me.node_id:
             self.on_alive_self(update, sender, now)
             return
-        if update.boot == self._state.me.boot:
+        if update.boot == state.me.boot:
             # This update is forged, because it assigns our boot ID to another member. No other node
             # can detect the forgery, so declare that member dead to protect our own entry.
-            self.on_dead_or_left(
-                DeadUpdate(update.node_id, update.incarnation, (), EvidenceKind.SILENCE, 0.0),
-                None,
-                now,
+            death = DeadUpdate(
+                update.node_id,
+                update.incarnation,
+                accusers=(),
+                evidence=EvidenceKind.SILENCE,
+                age=0.0,
             )
+            self.on_dead_or_left(death, sender=None, now=now)
             return
-        owner = self._state.table.boots.get(update.boot)
-        entry = self._state.table.entries.get(update.node_id)
-        if owner is not None and owner is not entry and owner.is_live:
-            self._state.out.emit(diagnostics.GossipDropped("boot"))
-            return
-        if entry is not None and update.incarnation <= entry.content_incarnation:
-            return
-        if len(encode(update)) > self._state.out.room:
-            self._state.out.emit(diagnostics.GossipDropped("size"))
-            return
+
+        entry = self._entry_to_update(update, now)
         if entry is None:
-            entry = self._add_unknown(update.node_id, now)
-            if entry is None:
-                return
+            return
         if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
             # This update was superseded by a suspicion or death notice, but its metadata must still
             # be applied.
             self._apply_content(entry, update, sender, now)
-            self._state.table.changed(entry)
+            state.table.changed(entry)
             if not entry.is_live:
                 self._pulls.stop(entry.node_id)
             return
-        joined = entry.incarnation < 0
-        was, old_boot, old_address = entry.state, entry.boot, entry.address
-        changed = self._apply_content(entry, update, sender, now)
-        self._end_suspicion(entry)
-        self._state.table.move(entry, update.incarnation, MemberState.ALIVE, now)
-        if was > MemberState.SUSPECT:
-            self._revive(entry)
-        self._state.broadcast(("member", entry.node_id), update, now)
-        self._state.save_soon(now)
-        if joined or was is MemberState.LEFT:
-            self._state.out.emit(diagnostics.MemberJoined(entry.node_id, entry.name, entry.address))
-            other = self._state.table.with_name(entry.name, entry.node_id)
-            if other is not None:
-                pair = (min(entry.node_id, other.node_id), max(entry.node_id, other.node_id))
-                self._state.out.emit(diagnostics.NameConflict(entry.name, pair))
-        elif old_boot != entry.boot:
-            self._state.out.emit(diagnostics.MemberRestarted(entry.node_id, old_boot, entry.boot))
-        elif was is not MemberState.ALIVE:
-            self._state.out.emit(diagnostics.MemberRefuted(entry.node_id, was))
-        if not joined and old_address != entry.address:
-            self._state.out.emit(diagnostics.MemberMoved(entry.node_id, old_address, entry.address))
-        if changed and not joined:
-            self._state.out.emit(diagnostics.MemberUpdated(entry.node_id))
-        if (
-            not joined
-            and (was is MemberState.DEAD or old_boot != entry.boot)
-            and not (entry.is_leaf or self._state.me.is_leaf)
-            and self._state.repairs.start(now)
-        ):
-            # The member may have lost its member table, or either side may have missed updates.
-            self._state.send_buckets(entry.node_id)
+
+        self._mark_alive(entry, update, sender, now)
         if sender is not None and sender.boot == update.boot and sender.route == update.address:
             # The update came directly from the advertised address, so no other member can still be
             # listening on that address.
-            for previous in self._state.others_at(entry.address):
+            for previous in state.others_at(entry.address):
                 if previous is not entry:
                     self._prober.connection_refused(previous, now)
+
+    def _entry_to_update(self, update: AliveUpdate, now: float) -> MemberEntry | None:
+        """Return the announced member's entry, which may be new, or None to drop the update."""
+        state = self._state
+        entry = state.table.entries.get(update.node_id)
+        boot_owner = state.table.boots.get(update.boot)
+        if boot_owner is not None and boot_owner is not entry and boot_owner.is_live:
+            # Datagrams identify their sender by its boot ID, so two live members can't share one.
+            state.out.emit(diagnostics.GossipDropped("boot"))
+            return None
+        if entry is not None and update.incarnation <= entry.content_incarnation:
+            return None
+        if len(encode(update)) > state.out.room:
+            # It wouldn't fit in any packet, so it would stay in the broadcast queue forever.
+            state.out.emit(diagnostics.GossipDropped("size"))
+            return None
+        if entry is None:
+            return self._add_unknown(update.node_id, now)
+        return entry
+
+    def _mark_alive(
+        self, entry: MemberEntry, update: AliveUpdate, sender: GossipSender | None, now: float
+    ) -> None:
+        """Apply an announcement that overrides the entry, pass it on, and report what changed."""
+        state = self._state
+        is_new_member = entry.is_placeholder
+        old_state = entry.state
+        old_boot = entry.boot
+        old_address = entry.address
+
+        content_changed = self._apply_content(entry, update, sender, now)
+        self._end_suspicion(entry)
+        state.table.move(entry, update.incarnation, MemberState.ALIVE, now)
+        if old_state in (MemberState.DEAD, MemberState.LEFT):
+            self._revive(entry)
+        state.broadcast(("member", entry.node_id), update, now)
+        state.save_soon(now)
+
+        if is_new_member:
+            self._report_join(entry)
+            return
+        has_restarted = entry.boot != old_boot
+        if old_state is MemberState.LEFT:
+            self._report_join(entry)
+        elif has_restarted:
+            state.out.emit(diagnostics.MemberRestarted(entry.node_id, old_boot, entry.boot))
+        elif old_state is not MemberState.ALIVE:
+            state.out.emit(diagnostics.MemberRefuted(entry.node_id, old_state))
+        if entry.address != old_address:
+            state.out.emit(diagnostics.MemberMoved(entry.node_id, old_address, entry.address))
+        if content_changed:
+            state.out.emit(diagnostics.MemberUpdated(entry.node_id))
+
+        # The member may have lost its member table, or either side may have missed updates.
+        may_have_diverged = has_restarted or old_state is MemberState.DEAD
+        if may_have_diverged and not state.involves_leaf(entry):
+            state.try_repair(entry.node_id, now)
+
+    def _report_join(self, entry: MemberEntry) -> None:
+        self._state.out.emit(diagnostics.MemberJoined(entry.node_id, entry.name, entry.address))
+        namesake = self._state.table.with_name(entry.name, other_than=entry.node_id)
+        if namesake is not None:
+            first, second = sorted((entry.node_id, namesake.node_id))
+            self._state.out.emit(diagnostics.NameConflict(entry.name, (first, second)))
 
     def _add_unknown(self, node_id: NodeId, now: float) -> MemberEntry | None:
         """Add a placeholder entry that any update overrides. Return None if the table is full."""
@@ -241,19 +282,22 @@ class UpdateHandler:
         """Store a member's metadata, and return whether its name, labels or record changed."""
         if update.boot != entry.boot:
             # Failure evidence for the previous process doesn't apply after a restart.
-            if (seq := self._prober.probing.get(entry.node_id)) is not None:
-                self._prober.end_probe(seq)
-            self._prober.drop_evidence(entry.node_id)
+            self._prober.forget_process(entry.node_id)
             self._prober.round_trips.pop(entry.boot, None)
         self._state.table.set_boot(entry, update.boot)
         changed = entry.labels != update.labels or entry.name != update.name
         self._state.table.identify(entry, update.name, update.address)
-        entry.labels, entry.signature = update.labels, update.signature
-        entry.announced_hash, entry.announced_size = update.record_hash, update.record_size
+        entry.labels = update.labels
+        entry.signature = update.signature
+        entry.announced_hash = update.record_hash
+        entry.announced_size = update.record_size
         entry.content_incarnation = update.incarnation
+
         if update.record_hash == entry.body_hash:
+            # We already have this record, so any transfer in progress is for an obsolete one.
             self._pulls.stop(entry.node_id)
         elif update.record_hash == record_hash(update.inline_record, self._state.signer):
+            # The record was small enough to come with the announcement.
             self._pulls.stop(entry.node_id)
             self._state.table.set_record(entry, update.inline_record, update.record_hash)
             changed = True
@@ -262,6 +306,7 @@ class UpdateHandler:
         return changed
 
     def on_alive_self(self, update: AliveUpdate, sender: GossipSender | None, now: float) -> None:
+        """Override an announcement in this node's name, unless it is our own or outdated."""
         if update.incarnation < self._state.me.incarnation or self._state.has_left:
             return
         if update.boot == self._state.me.boot:
@@ -322,57 +367,73 @@ class UpdateHandler:
     def accuse(
         self, entry: MemberEntry, incarnation: int, by: NodeId, kind: EvidenceKind, now: float
     ) -> None:
-        refused = kind is EvidenceKind.REFUSED
-        fresh = entry.overridden_by(incarnation, MemberState.SUSPECT)
-        if fresh:
+        """Start or confirm a suspicion of a member, and spread the accusation if it is news."""
+        state = self._state
+        is_refused = kind is EvidenceKind.REFUSED
+        if entry.overridden_by(incarnation, MemberState.SUSPECT):
             suspicion = self._begin_suspicion(entry, incarnation, by, now)
-            if refused:
+            if is_refused:
                 suspicion.add_refused(by, now)
-            self._state.out.emit(
-                diagnostics.MemberSuspected(entry.node_id, entry.incarnation, by, refused)
+            state.out.emit(
+                diagnostics.MemberSuspected(entry.node_id, entry.incarnation, by, is_refused)
             )
         elif entry.state is MemberState.SUSPECT and entry.incarnation == incarnation:
-            suspicion = self._state.suspicions[entry.node_id]
-            is_new = suspicion.confirm(by)
-            if refused:
-                is_new = suspicion.add_refused(by, now) or is_new
-            if not is_new:
+            suspicion = state.suspicions[entry.node_id]
+            is_news = suspicion.confirm(by)
+            if is_refused:
+                # A refused connection can be news even if its accuser isn't.
+                is_news |= suspicion.add_refused(by, now)
+            if not is_news:
                 return
         else:
-            return
+            return  # The member has refuted this accusation, or it is already dead or gone.
+
         update = SuspectUpdate(entry.node_id, Incarnation(incarnation), by, kind)
-        self._state.broadcast(("member", entry.node_id), update, now)
-        self._state.timers.set(("suspect", entry.node_id), max(now, suspicion.deadline))
-        if by != self._state.me.node_id:
+        state.broadcast(("member", entry.node_id), update, now)
+        # A confirmation shortens the timeout, which may move the deadline into the past.
+        state.timers.set(("suspect", entry.node_id), max(now, suspicion.deadline))
+        if by == state.me.node_id:
+            self._send_own_accusation(entry, update, now)
+        else:
             self._prober.verify(entry, kind, now)
-            return
-        # This suspicion originated locally, so notify the suspected member first, and then the
-        # members that will verify the suspicion.
-        self._state.send(entry, update)
-        if self._state.timers.due_at(("remind", "")) is None:
-            self._state.timers.set(("remind", ""), now + self._state.settings.probe_interval)
-        if refused and not self._state.me.is_leaf:
+
+    def _send_own_accusation(self, entry: MemberEntry, update: SuspectUpdate, now: float) -> None:
+        """Notify the suspect first, and after a refused connection also those who verify it."""
+        state = self._state
+        state.send(entry, update)
+        if state.timers.due_at(("remind", "")) is None:
+            state.timers.set(("remind", ""), now + state.settings.probe_interval)
+        if update.evidence is EvidenceKind.REFUSED and not state.me.is_leaf:
             for node_id in self._prober.verifiers(entry):
-                if node_id != self._state.me.node_id:
-                    self._state.send(self._state.table.entries[node_id], update)
+                if node_id != state.me.node_id:
+                    state.send(state.table.entries[node_id], update)
 
     def _begin_suspicion(
         self, entry: MemberEntry, incarnation: int, by: NodeId, now: float
     ) -> Suspicion:
+        """Mark a member as suspect, with a timeout that depends on how many could confirm that."""
+        table = self._state.table
+        # Both counts include the suspect.
+        member_count = table.size
+        ring_size = len(table.ring)
         if not entry.is_live:
             # The suspicion is for a newer incarnation than the tombstone, so the member has
-            # rejoined.
+            # rejoined. The table doesn't count it until we move it below.
             self._revive(entry)
-        table = self._state.table
-        base = min_timeout(table.size + (not entry.is_live), self._state.settings)
+            member_count += 1
+            ring_size += 1
+
+        # The witnesses are the members that can probe the suspect, including the first accuser.
         if entry.is_leaf:
             witnesses = len(table.anchors(entry.node_id))
             expected = max(0, witnesses - 1)
         else:
-            witnesses = len(table.ring) - entry.is_live
-            expected = expected_confirmations(witnesses + 1)
+            witnesses = ring_size - 1
+            expected = expected_confirmations(ring_size)
         if self._state.me.is_leaf and by == self._state.me.node_id:
             expected = 0  # Nobody will confirm it.
+
+        base = min_timeout(member_count, self._state.settings)
         suspicion = Suspicion(
             Incarnation(incarnation),
             since=now,
@@ -383,7 +444,7 @@ class UpdateHandler:
             refused_needed=1 if witnesses <= 1 else 2,
             refused_wait=self._state.settings.refused_wait,
         )
-        self._state.table.move(entry, incarnation, MemberState.SUSPECT, now)
+        table.move(entry, incarnation, MemberState.SUSPECT, now)
         self._state.suspicions[entry.node_id] = suspicion
         return suspicion
 
@@ -417,11 +478,11 @@ class UpdateHandler:
 
     def declare_dead(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
         suspicion = self._state.suspicions[entry.node_id]
-        accusers = tuple(sorted(suspicion.accusers | suspicion.refused))[:16]
-        update = DeadUpdate(entry.node_id, entry.incarnation, accusers, kind, 0.0)
+        accusers = tuple(sorted(suspicion.accusers | suspicion.refused))[:ACCUSERS_MAX]
+        update = DeadUpdate(entry.node_id, entry.incarnation, accusers, kind, age=0.0)
         # Notify the member first, so that it can immediately refute the claim if it is still alive.
         self._state.send(entry, update)
-        self.on_dead_or_left(update, None, now)
+        self.on_dead_or_left(update, sender=None, now=now)
 
     def _end_suspicion(self, entry: MemberEntry) -> None:
         if self._state.suspicions.pop(entry.node_id, None) is not None:
@@ -430,16 +491,19 @@ class UpdateHandler:
     def on_dead_or_left(
         self, update: DeadUpdate | LeftUpdate, sender: GossipSender | None, now: float
     ) -> None:
+        """Apply a death or departure. `sender` is None if this node has decided on it."""
         if update.node_id == self._state.me.node_id:
-            accuser = (
-                update.by if isinstance(update, LeftUpdate) else next(iter(update.accusers), None)
-            )
+            if isinstance(update, LeftUpdate):
+                accuser = update.by
+            else:
+                accuser = next(iter(update.accusers), None)
             self._refute(update.incarnation, accuser, sender, now)
-        elif (
-            sender is not None and isinstance(update, DeadUpdate) and self._is_doubtful(update, now)
-        ):
+            return
+        if sender is not None and isinstance(update, DeadUpdate) and self._is_doubtful(update, now):
             self.downgrade_death(update, update.accusers, now)
-        elif self._add_tombstone(update, now):
+            return
+        is_news = self._add_tombstone(update, now)
+        if is_news:
             self._state.broadcast(("member", update.node_id), update, now)
 
     def downgrade_death(self, update: DeadUpdate, accusers: Iterable[NodeId], now: float) -> None:
@@ -473,69 +537,90 @@ class UpdateHandler:
         A node that has removed a tombstone can't tell it from news. One that is about to be removed
         must therefore not be gossiped, or the nodes would keep reintroducing it to each other.
         """
-        state = MemberState.DEAD if isinstance(update, DeadUpdate) else MemberState.LEFT
         ttl = self._state.settings.reconnect_timeout
         if update.age >= ttl:
             return False
         entry = self._state.table.entries.get(update.node_id)
-        if entry is None:
-            entry = self._add_unknown(update.node_id, now) if update.age < ttl / 2.0 else None
-            if entry is None:
-                return False
-        unknown = entry.incarnation < 0
-        if not entry.overridden_by(update.incarnation, state):
+        if entry is None and update.age < ttl / 2.0:
+            # An older tombstone is expiring, and we may be among those who have already removed it.
+            entry = self._add_unknown(update.node_id, now)
+        new_state = MemberState.DEAD if isinstance(update, DeadUpdate) else MemberState.LEFT
+        if entry is None or not entry.overridden_by(update.incarnation, new_state):
             return False
-        was = entry.state
+
+        was_live = entry.is_live
+        had_left = entry.state is MemberState.LEFT  # This is also true of a placeholder.
         self._end_suspicion(entry)
-        self._prober.drop_evidence(entry.node_id)
+        self._prober.forget_process(entry.node_id)
         self._pulls.stop(entry.node_id)
-        if (seq := self._prober.probing.get(entry.node_id)) is not None:
-            self._prober.end_probe(seq)
+        self._store_tombstone(entry, update, new_state, now)
+
+        if was_live:
+            self._redial_if_seed(entry.address, now)
+        if new_state is MemberState.DEAD and was_live:
+            self._state.out.emit(
+                diagnostics.MemberDied(entry.node_id, entry.boot, entry.is_refused)
+            )
+        elif new_state is MemberState.LEFT and not had_left:
+            self._state.out.emit(diagnostics.MemberLeft(entry.node_id))
+
+        self._bound_tombstones(now)
+        # The oldest tombstone, which may just have been evicted, can be this very one.
+        return entry.node_id in self._state.table.entries
+
+    def _store_tombstone(
+        self,
+        entry: MemberEntry,
+        update: DeadUpdate | LeftUpdate,
+        new_state: MemberState,
+        now: float,
+    ) -> None:
+        """Turn an entry into a tombstone, and set the timers that expire and remove it."""
+        table = self._state.table
         if not entry.address.host:
-            self._state.table.identify(entry, update.name, Address(update.host, update.port))
+            # We never saw this member's announcement, so the update is all that we know of it.
+            table.identify(entry, update.name, Address(update.host, update.port))
             entry.labels = {CLIENT: ""} if update.is_client else {}
-        self._state.table.move(entry, update.incarnation, state, now)
-        entry.since = now - update.age
+        table.move(entry, update.incarnation, new_state, now)
         entry.is_refused = (
             isinstance(update, DeadUpdate) and update.evidence is EvidenceKind.REFUSED
         )
+        # Backdate the tombstone, so that all nodes remove it at about the same time.
+        ttl = self._state.settings.reconnect_timeout
+        entry.since = now - update.age
         entry.expiring = update.age >= ttl / 2.0
-        self._state.table.changed(entry)
+        table.changed(entry)
+
         if entry.expiring:
             self._state.timers.cancel(("expiring", entry.node_id))
         else:
             self._state.timers.set(("expiring", entry.node_id), entry.since + ttl / 2.0)
         self._state.timers.set(("forget", entry.node_id), entry.since + ttl)
         self._state.save_soon(now)
-        if (
-            seed := self._state.seeds.get(entry.address)
-        ) is not None and was <= MemberState.SUSPECT:
+
+    def _redial_if_seed(self, address: Address, now: float) -> None:
+        """Start dialing a seed address that has just been vacated, in case a successor appears."""
+        seed = self._state.seeds.get(address)
+        if seed is not None:
             seed.reset(now)
-            self._state.timers.set(("seed", entry.address), now + reconnect.FIRST_DELAY)
-        if state is MemberState.DEAD and was <= MemberState.SUSPECT:
-            self._state.out.emit(
-                diagnostics.MemberDied(entry.node_id, entry.boot, entry.is_refused)
-            )
-        elif state is MemberState.LEFT and was is not MemberState.LEFT and not unknown:
-            self._state.out.emit(diagnostics.MemberLeft(entry.node_id))
-        self._bound_tombstones()
-        return entry.node_id in self._state.table.entries
+            self._state.timers.set(("seed", address), now + reconnect.FIRST_DELAY)
 
     def _revive(self, entry: MemberEntry) -> None:
         self._prober.schedule.added(entry.node_id)
         self._state.timers.cancel(("expiring", entry.node_id))
         self._state.timers.cancel(("forget", entry.node_id))
 
-    def _bound_tombstones(self) -> None:
-        gone = len(self._state.table.entries) - self._state.table.size
-        if gone <= max(TOMBSTONES_MIN, 4 * self._state.table.size):
-            return
+    def _bound_tombstones(self, now: float) -> None:
+        """Evict the oldest tombstone if there are too many."""
         state = self._state
-        absent = (e for e in state.table.entries.values() if not e.is_live and e is not state.me)
-        oldest = min(absent, key=lambda entry: (entry.since, entry.node_id))
-        self._state.timers.cancel(("expiring", oldest.node_id))
-        self._state.timers.cancel(("forget", oldest.node_id))
-        self.on_forget(oldest.node_id, 0.0)
+        tombstone_count = len(state.table.entries) - state.table.size
+        if tombstone_count <= max(TOMBSTONES_MIN, 4 * state.table.size):
+            return
+        tombstones = (entry for entry in state.other_entries() if not entry.is_live)
+        oldest = min(tombstones, key=lambda entry: (entry.since, entry.node_id))
+        state.timers.cancel(("expiring", oldest.node_id))
+        state.timers.cancel(("forget", oldest.node_id))
+        self.on_forget(oldest.node_id, now)
 
     def on_expiring(self, node_id: NodeId, now: float) -> None:
         # Exclude the tombstone from the digest long before deleting it, so that digests still match
@@ -554,16 +639,15 @@ class UpdateHandler:
 
     def on_user_state(self, update: UserState, now: float) -> None:
         entry = self._state.table.boots.get(update.boot)
-        if entry is None:
-            return
-        version, body, _ = entry.states.get(update.kind, (0, b"", b""))
-        if update.version <= version:
+        if entry is None or update.version <= entry.state_version(update.kind):
             return
         if entry is self._state.me:
             # Only this node may set its own user state, so the update must be forged. Supersede the
-            # update by publishing a higher version.
+            # update by publishing our real state under a higher version.
+            stored = entry.states.get(update.kind)
+            body = b"" if stored is None else stored.body
             update = self._state.signed(replace(update, version=update.version + 1, body=body))
-        entry.states[update.kind] = (update.version, update.body, update.signature)
+        entry.states[update.kind] = StoredUserState(update.version, update.body, update.signature)
         self._state.table.changed(entry)
         self._state.broadcast(("state", entry.node_id, str(update.kind)), update, now)
 
@@ -573,7 +657,7 @@ class UpdateHandler:
             incarnation = _clamp_number(
                 notice.incarnation, me.incarnation, INCARNATION_MAX, me, now
             )
-            self._refute(incarnation, None, sender, now)
+            self._refute(incarnation, by=None, sender=sender, now=now)
 
     def _refute(
         self, incarnation: int, by: NodeId | None, sender: GossipSender | None, now: float
@@ -595,12 +679,12 @@ class UpdateHandler:
 
 def _clamp_number(
     number: int,
-    known: int,
+    current: int,
     maximum: int,
     entry: MemberEntry | None,
     now: float,
     *,
-    always: bool = False,
+    is_first_hand: bool = False,
 ) -> int:
     """Return the incarnation or version number to use when applying an update.
 
@@ -609,15 +693,15 @@ def _clamp_number(
     significantly delay convergence of the member tables.
 
     Args:
-        known: The current incarnation or version.
+        current: The current incarnation or version.
         maximum: The highest value that a correct node uses, which is also the largest allowed step.
         entry: The member, if it is known.
-        always: Whether to skip the rate limit because the member itself sent the update.
+        is_first_hand: Whether the member itself sent the update, which skips the rate limit.
     """
-    if number <= max(maximum, known + INCREASE_MAX):
+    if number <= max(maximum, current + INCREASE_MAX):
         return number
-    if entry is not None and not always:
+    if entry is not None and not is_first_hand:
         if now - entry.leapt_at < LEAP_INTERVAL:
-            return max(0, known - 1)
+            return max(0, current - 1)  # This makes the update stale.
         entry.leapt_at = now
-    return min(number, max(maximum, known + maximum))
+    return min(number, max(maximum, current + maximum))

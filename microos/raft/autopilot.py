@@ -35,7 +35,7 @@ dead server cleanup and the stabilization time.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
 import msgspec
@@ -44,6 +44,7 @@ from microos._base.types import Index, NodeId, region_of
 from microos.raft.bootstrap import voters_for
 from microos.raft.entry import Configuration, ConfigurationChange
 from microos.raft.health import MemberHealth
+from microos.raft.quorum import majority
 
 LAG_MAX = 1000
 """A node counts as caught up if it is at most this many entries behind the commit index."""
@@ -123,23 +124,35 @@ def next_action(view: AutopilotInput) -> ConfigurationChange | LeadershipTransfe
     configuration = view.configuration
     if view.pending or not view.own_term_committed or configuration.outgoing:
         return None
-    if 2 * sum(_is_caught_up(view, node_id) for node_id in configuration.voters) <= len(
-        configuration.voters
-    ):
+    caught_up = [node_id for node_id in configuration.voters if _is_caught_up(view, node_id)]
+    if len(caught_up) < majority(len(configuration.voters)):
         return None  # Configuration changes can't be committed without a quorum.
-    durable_only = any(
-        node_id in view.members
-        and view.members[node_id].durable
-        and not _is_decommissioned(view, node_id)
-        for node_id in configuration.voters
-    )
-    view = msgspec.structs.replace(view, durable_only=durable_only)
-    successors = [n for n in configuration.voters if n != view.me and _is_healthy(view, n)]
-    if _is_healthy(view, view.me) and view.me in configuration.voters and not _is_isolated(view):
-        successors = [n for n in successors if _is_eligible(view, n) > _is_eligible(view, view.me)]
+
+    view = msgspec.structs.replace(view, durable_only=_has_durable_voter(view))
+    successors = _successors(view)
     if successors:
         return LeadershipTransfer(_best_successor(view, successors))
     return _learners(view) or _voters(view)
+
+
+def _has_durable_voter(view: AutopilotInput) -> bool:
+    for node_id in view.configuration.voters:
+        member = view.members.get(node_id)
+        if member is not None and member.durable and not _is_decommissioned(view, node_id):
+            return True
+    return False
+
+
+def _successors(view: AutopilotInput) -> list[NodeId]:
+    """Return the voters that could take over from the leader, or none if it should stay."""
+    voters = view.configuration.voters
+    others = [node_id for node_id in voters if node_id != view.me and _is_healthy(view, node_id)]
+    is_leaving = not _is_healthy(view, view.me) or view.me not in voters
+    if is_leaving or _is_isolated(view):
+        return others
+    if not _is_eligible(view, view.me):
+        return [node_id for node_id in others if _is_eligible(view, node_id)]
+    return []
 
 
 def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeId:
@@ -166,23 +179,24 @@ def _is_isolated(view: AutopilotInput) -> bool:
     voters, at most once every `dead_after` seconds. The first round is faster if the member has yet
     to receive the ring, because until then it can't coordinate writes to its keys.
     """
+    return any(_is_unreachable(view, node_id) for node_id in view.configuration.members())
+
+
+def _is_unreachable(view: AutopilotInput, node_id: NodeId) -> bool:
+    """Return whether the leader has failed to reach a live member for long enough to give up."""
+    member = view.members.get(node_id)
+    if node_id == view.me or member is None or member.state != "alive":
+        return False
+    # Allow a recently rejoined member a grace period to reconnect.
+    silence = view.now - max(member.since, _silent_since(view, node_id))
+
     is_first_round = view.leaders < len(view.configuration.voters)
-    led = view.now - view.healthy_since
-
-    def is_unreachable(node_id: NodeId) -> bool:
-        member, progress = view.members.get(node_id), view.progress.get(node_id)
-        if node_id == view.me or member is None or member.state != "alive":
-            return False
-        silent_since = view.healthy_since if progress is None else progress.last_contact
-        # Allow a recently rejoined member a grace period to reconnect.
-        silence = view.now - max(member.since, silent_since)
-        if is_first_round and member.awaits_ring:
-            return silence >= view.dead_after * STARTUP_RATIO
-        if member.linked or led < view.dead_after:
-            return False
-        return silence >= view.dead_after * STABILIZATION_RATIO
-
-    return any(map(is_unreachable, view.configuration.members()))
+    if is_first_round and member.awaits_ring:
+        return silence >= view.dead_after * STARTUP_RATIO
+    time_as_leader = view.now - view.healthy_since
+    if member.linked or time_as_leader < view.dead_after:
+        return False
+    return silence >= view.dead_after * STABILIZATION_RATIO
 
 
 def common_cluster_version(
@@ -190,8 +204,12 @@ def common_cluster_version(
 ) -> int:
     """Return the highest cluster version that all group members and live nodes support."""
     alive = [node_id for node_id, member in members.items() if member.state == "alive"]
-    nodes = dict.fromkeys((*configuration.members(), *alive))
-    return min((members[n].cluster_version if n in members else 1 for n in nodes), default=1)
+    versions = []
+    for node_id in (*configuration.members(), *alive):
+        member = members.get(node_id)
+        # We have to assume the lowest version for a node that gossip knows nothing about.
+        versions.append(1 if member is None else member.cluster_version)
+    return min(versions, default=1)
 
 
 # Learners.
@@ -202,69 +220,112 @@ def log_holders(
 ) -> list[NodeId]:
     """Return the members whose replica of the Raft log still exists or may be recovered."""
 
-    def is_lost(member: MemberHealth) -> bool:
+    def is_lost(node_id: NodeId) -> bool:
+        member = members.get(node_id)
+        if member is None:
+            return False
         return member.state == "left" or (member.state == "dead" and member.durable is False)
 
-    return [n for n in configuration.members() if n not in members or not is_lost(members[n])]
+    return [node_id for node_id in configuration.members() if not is_lost(node_id)]
 
 
 def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     """Return the configuration change that adds or removes learners, if one is needed."""
     configuration = view.configuration
-    known = dict.fromkeys(configuration.members())
-    holding = [
-        n for n in log_holders(configuration, view.members) if not _is_decommissioned(view, n)
+    holders = [
+        node_id
+        for node_id in log_holders(configuration, view.members)
+        if not _is_decommissioned(view, node_id)
     ]
-    learners = [node_id for node_id in holding if node_id not in configuration.voters]
-    outside = [n for n, m in view.members.items() if m.state == "alive" and n not in known]
-    room = max(0, view.log_replicas - (len(holding) - len(learners)))
-    chosen = dict.fromkeys(_best_learners(view, learners, outside, room))
-    # Nodes that are shutting down still count toward `log_replicas`. Add replacements beyond that
-    # limit, so that the Raft log survives even if all of its replicas shut down at once.
-    staying = [node_id for node_id in holding if not _is_stopping(view, node_id)]
+    learners = [node_id for node_id in holders if node_id not in configuration.voters]
+    outside = _live_outsiders(view)
+
+    voter_count = len(holders) - len(learners)
+    room = max(0, view.log_replicas - voter_count)
+    wanted = set(_best_learners(view, learners, outside, room))
+    wanted.update(_staying_holders(view, holders, outside))
+
+    # Additions come first, so that a learner is only removed once its replacement is in the group.
+    added = sorted(wanted.intersection(outside))
+    if added:
+        return ConfigurationChange(add_learners=tuple(added[:LEARNERS_PER_CHANGE]))
+
+    removed = [node_id for node_id in configuration.learners if _is_decommissioned(view, node_id)]
+    removed += [node_id for node_id in learners if node_id not in wanted]
+    if view.me in removed:
+        removed.remove(view.me)
+    if removed:
+        return ConfigurationChange(remove=tuple(removed[:LEARNERS_PER_CHANGE]))
+    return None
+
+
+def _live_outsiders(view: AutopilotInput) -> list[NodeId]:
+    """Return the live nodes that aren't in the Raft group."""
+    group = set(view.configuration.members())
+    return [
+        node_id
+        for node_id, member in view.members.items()
+        if member.state == "alive" and node_id not in group
+    ]
+
+
+def _staying_holders(
+    view: AutopilotInput, holders: list[NodeId], outside: list[NodeId]
+) -> list[NodeId]:
+    """Return the nodes that must hold the Raft log because too few other holders will stay.
+
+    Nodes that are shutting down still count toward `log_replicas`. These nodes are kept or added
+    beyond that limit, so that the log survives even if all of its replicas shut down at once.
+    """
+    staying = [node_id for node_id in holders if not _is_stopping(view, node_id)]
     lacking = min(STAYING_HOLDERS_MIN, view.log_replicas) - len(staying)
-    if lacking >= 0:
-        able = [node_id for node_id in outside if not _is_stopping(view, node_id)]
-        chosen |= dict.fromkeys((*staying, *_best_learners(view, [], able, lacking)))
-    new = sorted(node_id for node_id in outside if node_id in chosen)
-    if new:
-        return ConfigurationChange(add_learners=tuple(new[:LEARNERS_PER_CHANGE]))
-    surplus = [node_id for node_id in learners if node_id not in chosen]
-    decommissioned = [
-        node_id for node_id in configuration.learners if _is_decommissioned(view, node_id)
-    ]
-    removed = [node_id for node_id in (*decommissioned, *surplus) if node_id != view.me]
-    return ConfigurationChange(remove=tuple(removed[:LEARNERS_PER_CHANGE])) if removed else None
+    if lacking < 0:
+        return []
+    # This also applies if none are lacking, or we would remove the ones that we have just added.
+    candidates = [node_id for node_id in outside if not _is_stopping(view, node_id)]
+    return staying + _best_learners(view, learners=[], outside=candidates, room=lacking)
 
 
 def _best_learners(
     view: AutopilotInput, learners: list[NodeId], outside: list[NodeId], room: int
 ) -> list[NodeId]:
     """Choose up to `room` learners from the current learners and the nodes outside the group."""
-    nodes = [*learners, *outside]
-    if len(nodes) <= room:
-        return nodes
-    members = view.members
-    ranked = sorted(
-        nodes,
-        key=lambda node: (
-            node not in learners,
-            members[node].since if node in members else inf,
-            node,
-        ),
-    )
-    # Voters are promoted from the learners, so spread the learners across regions and zones.
-    zones = {node: member.zone for node, member in members.items()}
-    for domain_of in (str, region_of):
-        domain = {node: domain_of(zone) for node, zone in zones.items()}
-        count = Counter(domain.get(node, "") for node in view.configuration.voters)
-        order: dict[NodeId, int] = {}
-        for node in ranked:
-            order[node] = count[domain.get(node, "")]
-            count[domain.get(node, "")] += 1
-        ranked.sort(key=order.__getitem__)
-    ranked.sort(key=lambda node: node in members and members[node].durable is False)
+    candidates = [*learners, *outside]
+    if len(candidates) <= room:
+        return candidates
+
+    def seniority(node_id: NodeId) -> tuple[bool, float, NodeId]:
+        member = view.members.get(node_id)
+        since = inf if member is None else member.since
+        return node_id not in learners, since, node_id
+
+    def is_in_memory(node_id: NodeId) -> bool:
+        member = view.members.get(node_id)
+        return member is not None and member.durable is False
+
+    zones = {node_id: member.zone for node_id, member in view.members.items()}
+    regions = {node_id: region_of(zone) for node_id, zone in zones.items()}
+
+    # Each of these sorts is stable, so it takes precedence over the ones before it. Voters are
+    # promoted from the learners, which is why we spread the learners across regions and zones.
+    ranked = sorted(candidates, key=seniority)
+    ranked = _spread(ranked, zones, view.configuration.voters)
+    ranked = _spread(ranked, regions, view.configuration.voters)
+    ranked.sort(key=is_in_memory)
     return ranked[:room]
+
+
+def _spread(
+    ranked: list[NodeId], domains: Mapping[NodeId, str], voters: Iterable[NodeId]
+) -> list[NodeId]:
+    """Sort nodes by how many voters and better-ranked nodes share their failure domain."""
+    population = Counter(domains.get(node_id, "") for node_id in voters)
+    neighbors: dict[NodeId, int] = {}
+    for node_id in ranked:
+        domain = domains.get(node_id, "")
+        neighbors[node_id] = population[domain]
+        population[domain] += 1
+    return sorted(ranked, key=lambda node_id: neighbors[node_id])
 
 
 # Voters.
@@ -290,30 +351,52 @@ def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
     """Return the voters after replacing or removing the decommissioned ones."""
     before = view.configuration.voters
     voting = [node_id for node_id in before if not _has_left(view, node_id)]
-    missing = max(0, min(len(before), _target_size(view)) - len(voting))
-    voting += _best_spares(view, voting, missing)
+    # Only fill the vacancies. Growing the group is up to `_add_voters`, once it is stable.
+    size = min(len(before), _target_size(view))
+    voting += _best_spares(view, voting, count=max(0, size - len(voting)))
+
     dead = [node_id for node_id in voting if _is_decommissioned(view, node_id)]
     stopped = [node_id for node_id in voting if _is_stopped(view, node_id) and node_id not in dead]
-    for node_id in (*dead, *stopped):
-        if node_id in dead or 2 * sum(_is_healthy(view, n) for n in voting) <= len(voting):
-            others = [n for n in voting if n != node_id]
-            spare, *_ = (*_best_spares(view, others, 1), node_id)
-            voting = [spare if n == node_id else n for n in voting]
-    dead = [node_id for node_id in dead if node_id in voting]
-    # Remove dead voters without replacing them only if doing so improves fault tolerance. Groups of
-    # 4 and 5 voters have the same quorum size, so remove one voter from an even-sized group, or two
-    # from an odd-sized group.
-    while len(dead) >= (drop := 1 + len(voting) % 2):
-        voting = [node_id for node_id in voting if node_id not in dead[:drop]]
-        dead = dead[drop:]
-    return voting
+    for node_id in dead:
+        voting = _replace_voter(view, voting, node_id)
+    for node_id in stopped:
+        # A stopped voter is expected back, so it keeps its vote unless the quorum depends on it.
+        if not _has_healthy_majority(view, voting):
+            voting = _replace_voter(view, voting, node_id)
+
+    unreplaced = [node_id for node_id in dead if node_id in voting]
+    return _without_dead(voting, unreplaced)
+
+
+def _replace_voter(view: AutopilotInput, voting: list[NodeId], replaced: NodeId) -> list[NodeId]:
+    """Return `voting` with the best learner in the place of `replaced`, if there is a learner."""
+    others = [node_id for node_id in voting if node_id != replaced]
+    spares = _best_spares(view, others, count=1)
+    if not spares:
+        return voting
+    return [spares[0] if node_id == replaced else node_id for node_id in voting]
+
+
+def _without_dead(voting: list[NodeId], dead: list[NodeId]) -> list[NodeId]:
+    """Return `voting` without as many of the `dead` voters as improves its fault tolerance.
+
+    Groups of 4 and 5 voters have the same quorum size, so the quorum only shrinks if we remove one
+    voter from an even-sized group, or two from an odd-sized group.
+    """
+    while True:
+        count = 1 if len(voting) % 2 == 0 else 2
+        if len(dead) < count:
+            return voting
+        voting = [node_id for node_id in voting if node_id not in dead[:count]]
+        dead = dead[count:]
 
 
 def _add_voters(view: AutopilotInput) -> list[NodeId]:
     """Return the voters after promoting enough stable learners to reach the target size."""
     voting = list(view.configuration.voters)
-    spares = _best_spares(view, voting, 5, long_lived=True)
-    size = voters_for(max(1, min(_target_size(view), len(voting) + len(spares))), view.desired)
+    spares = _best_spares(view, voting, count=5, long_lived=True)
+    attainable = min(_target_size(view), len(voting) + len(spares))
+    size = voters_for(max(1, attainable), view.desired)
     return voting + spares[: max(0, size - len(voting))]
 
 
@@ -321,9 +404,11 @@ def _swap_voter(view: AutopilotInput) -> list[NodeId]:
     """Return the voters with at most one of them swapped for a more suitable learner."""
     voting = list(view.configuration.voters)
     # Replace the leader only if it is the sole voter; otherwise, it must transfer leadership first.
-    for node_id in [other for other in voting if other != view.me] or voting:
+    followers = [node_id for node_id in voting if node_id != view.me]
+    replaceable = followers or voting
+    for node_id in replaceable:
         others = [other for other in voting if other != node_id]
-        for spare in _best_spares(view, others, 1, long_lived=True):
+        for spare in _best_spares(view, others, count=1, long_lived=True):
             if _penalties(view, spare, others) < _penalties(view, node_id, others):
                 return [*others, spare]
     return voting
@@ -331,37 +416,49 @@ def _swap_voter(view: AutopilotInput) -> list[NodeId]:
 
 def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     """Return `voting` without its least suitable surplus voters, always keeping the leader."""
-    dead = sum(_is_decommissioned(view, node) for node in voting)
     # Count dead voters too, because a node failure must not reduce the target number of voters.
-    excess = len(voting) - voters_for(max(1, _count_eligible(view) + dead), view.desired)
-    order = sorted((node for node in voting if node != view.me), reverse=True)
-    order.sort(
-        key=lambda node: (
-            not _is_decommissioned(view, node),
-            not _is_stopping(view, node),
-            _is_eligible(view, node),
-            _is_healthy(view, node),
-            [-penalty for penalty in _penalties(view, node, [n for n in voting if n != node])],
+    dead_count = sum(_is_decommissioned(view, node_id) for node_id in voting)
+    target_size = voters_for(max(1, _count_eligible(view) + dead_count), view.desired)
+    excess = max(0, len(voting) - target_size)
+
+    def suitability(node_id: NodeId) -> tuple[object, ...]:
+        others = [other for other in voting if other != node_id]
+        return (
+            not _is_decommissioned(view, node_id),
+            not _is_stopping(view, node_id),
+            _is_eligible(view, node_id),
+            _is_healthy(view, node_id),
+            [-penalty for penalty in _penalties(view, node_id, others)],
         )
-    )
-    excluded = order[: max(0, excess)]
-    live = [node for node in excluded if _is_healthy(view, node)]
-    retained = live[max(1, (len(view.configuration.voters) - 1) // 2) :]
-    return [node for node in voting if node not in excluded or node in retained]
+
+    # Among equally suitable voters, the one with the highest ID goes first.
+    followers = sorted((node_id for node_id in voting if node_id != view.me), reverse=True)
+    surplus = sorted(followers, key=suitability)[:excess]
+
+    # One change demotes only as many healthy voters as the current group could afford to lose, or
+    # one if that is none. The rest follow in later changes.
+    demotions_max = max(1, (len(view.configuration.voters) - 1) // 2)
+    healthy_surplus = [node_id for node_id in surplus if _is_healthy(view, node_id)]
+    postponed = healthy_surplus[demotions_max:]
+    return [node_id for node_id in voting if node_id not in surplus or node_id in postponed]
 
 
 def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChange | None:
     """Return the change to the voter set `voting`, or None if it's a no-op or loses the quorum."""
     before = view.configuration.voters
     after = tuple(sorted(voting))
-    if after == before or 2 * sum(_is_healthy(view, node_id) for node_id in after) <= len(after):
+    if after == before or not _has_healthy_majority(view, after):
         return None
+    promoted = tuple(node_id for node_id in after if node_id not in before)
     dropped = [node_id for node_id in before if node_id not in after]
-    return ConfigurationChange(
-        add_voters=tuple(node_id for node_id in after if node_id not in before),
-        add_learners=tuple(node_id for node_id in dropped if not _is_decommissioned(view, node_id)),
-        remove=tuple(node_id for node_id in dropped if _is_decommissioned(view, node_id)),
-    )
+    removed = tuple(node_id for node_id in dropped if _is_decommissioned(view, node_id))
+    demoted = tuple(node_id for node_id in dropped if node_id not in removed)
+    return ConfigurationChange(add_voters=promoted, add_learners=demoted, remove=removed)
+
+
+def _has_healthy_majority(view: AutopilotInput, voting: Sequence[NodeId]) -> bool:
+    healthy_count = sum(_is_healthy(view, node_id) for node_id in voting)
+    return healthy_count >= majority(len(voting))
 
 
 # Node predicates.
@@ -405,16 +502,24 @@ def _is_stopping(view: AutopilotInput, node_id: NodeId) -> bool:
 
 def _is_decommissioned(view: AutopilotInput, node_id: NodeId) -> bool:
     """Return whether the node has left, or has been down and unresponsive for `dead_after`."""
-    if node_id == view.me or _has_left(view, node_id):
-        return _has_left(view, node_id)
-    member = view.members.get(node_id)
-    progress = view.progress.get(node_id)
-    is_away = member is None or member.state in ("dead", "stopped")
-    if not is_away or (progress and progress.recent_active):
+    if _has_left(view, node_id):
+        return True
+    if node_id == view.me:
         return False
+    member = view.members.get(node_id)
+    if member is not None and member.state not in ("dead", "stopped"):
+        return False
+    progress = view.progress.get(node_id)
+    if progress is not None and progress.recent_active:
+        return False  # Whatever gossip says, the node is responding to the leader.
     dead_since = -inf if member is None else member.since
-    silent_since = view.healthy_since if progress is None else progress.last_contact
-    return view.now - max(dead_since, silent_since) >= view.dead_after
+    return view.now - max(dead_since, _silent_since(view, node_id)) >= view.dead_after
+
+
+def _silent_since(view: AutopilotInput, node_id: NodeId) -> float:
+    """Return when the leader last heard from the node, or else since when it could have."""
+    progress = view.progress.get(node_id)
+    return view.healthy_since if progress is None else progress.last_contact
 
 
 def _is_eligible(view: AutopilotInput, node_id: NodeId) -> bool:
@@ -426,16 +531,19 @@ def _is_eligible(view: AutopilotInput, node_id: NodeId) -> bool:
 def _penalties(view: AutopilotInput, node_id: NodeId, voting: Iterable[NodeId]) -> tuple[int, ...]:
     """Return the penalties for adding this node to the voter set `voting`. Lower is better."""
     member = view.members.get(node_id)
-    others = [view.members[other] for other in voting if other in view.members]
     if member is None:
         return (0, 0, 0, 0)
-    region = region_of(member.zone)
-    return (
-        member.durable is False,
-        sum(region != "" and region == region_of(other.zone) for other in others),
-        sum(member.zone != "" and member.zone == other.zone for other in others),
-        sum(member.host != "" and member.host == other.host for other in others),
-    )
+    others = [view.members[other] for other in voting if other in view.members]
+    is_in_memory = member.durable is False
+    same_region = _count_sharing(region_of(member.zone), [region_of(each.zone) for each in others])
+    same_zone = _count_sharing(member.zone, [each.zone for each in others])
+    same_host = _count_sharing(member.host, [each.host for each in others])
+    return (is_in_memory, same_region, same_zone, same_host)
+
+
+def _count_sharing(domain: str, others: list[str]) -> int:
+    """Count how often a failure domain occurs in `others`. An unknown one is never shared."""
+    return others.count(domain) if domain else 0
 
 
 def _best_spares(
@@ -447,42 +555,48 @@ def _best_spares(
         count: Maximum number of learners to return.
         long_lived: Consider only learners that have been alive for the stabilization period.
     """
-    latest = view.now - view.dead_after * STABILIZATION_RATIO if long_lived else inf
-    spares = {
-        node: view.members[node].since
-        for node in view.configuration.learners
-        if node in view.members
-        and view.members[node].since <= latest
-        and not (long_lived and _is_stopping(view, node))
-        and view.members[node].durable is not None
-        and _is_eligible(view, node)
-        and _is_healthy(view, node)
-        and node not in voting
-    }
+    spares = [
+        node_id
+        for node_id in view.configuration.learners
+        if node_id not in voting and _is_promotable(view, node_id, long_lived=long_lived)
+    ]
     best: list[NodeId] = []
-    while spares and len(best) < count:
-        selected = [*voting, *best]
-        best.append(
-            min(
-                spares,
-                key=lambda node: (
-                    _is_stopping(view, node),
-                    _penalties(view, node, selected),
-                    spares[node],
-                    node,
-                ),
-            )
+
+    def rank(node_id: NodeId) -> tuple[object, ...]:
+        return (
+            _is_stopping(view, node_id),
+            _penalties(view, node_id, [*voting, *best]),
+            view.members[node_id].since,
+            node_id,
         )
-        del spares[best[-1]]
+
+    # We can't just sort the spares, because each choice changes the penalties of the others.
+    while spares and len(best) < count:
+        choice = min(spares, key=rank)
+        spares.remove(choice)
+        best.append(choice)
     return best
+
+
+def _is_promotable(view: AutopilotInput, node_id: NodeId, *, long_lived: bool) -> bool:
+    member = view.members.get(node_id)
+    if member is None or member.durable is None:
+        return False  # We don't know yet whether it has a data directory.
+    if long_lived:
+        is_recent = member.since > view.now - view.dead_after * STABILIZATION_RATIO
+        if is_recent or _is_stopping(view, node_id):
+            return False
+    return _is_eligible(view, node_id) and _is_healthy(view, node_id)
 
 
 def _count_eligible(view: AutopilotInput) -> int:
     """Return the number of nodes eligible to vote, including those that are briefly down."""
-    live = [n for n, m in view.members.items() if m.state in ("alive", "suspect")]
-    known = dict.fromkeys((*live, *view.configuration.members(), view.me))
+    nodes = {view.me, *view.configuration.members()}
+    for node_id, member in view.members.items():
+        if member.state in ("alive", "suspect"):
+            nodes.add(node_id)
     return sum(
-        not _is_decommissioned(view, node_id) and _is_eligible(view, node_id) for node_id in known
+        not _is_decommissioned(view, node_id) and _is_eligible(view, node_id) for node_id in nodes
     )
 
 

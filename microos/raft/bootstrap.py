@@ -26,7 +26,7 @@ Source: Lamport, "Paxos Made Simple" (2001), §2.
 
 from collections.abc import Sequence
 from math import inf
-from typing import Annotated, Any
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -144,15 +144,10 @@ class SeedView(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """The nodes that each entry reaches."""
 
 
-BootstrapMessage = (
-    BootstrapPrepare
-    | BootstrapPromise
-    | BootstrapAccept
-    | BootstrapAccepted
-    | BootstrapReject
-    | BootstrapChosen
-    | SeedView
+_PaxosMessage = (
+    BootstrapPrepare | BootstrapPromise | BootstrapAccept | BootstrapAccepted | BootstrapReject
 )
+BootstrapMessage = _PaxosMessage | BootstrapChosen | SeedView
 decode_bootstrap_message: Decoder[BootstrapMessage] = Decoder(BootstrapMessage)
 
 # Diagnostic events.
@@ -203,6 +198,13 @@ class BootstrapEffects(msgspec.Struct):
     diagnostics: list[object] = []
 
 
+class _Promise(NamedTuple):
+    """What an acceptor had accepted when it made its promise."""
+
+    accepted: PaxosBallot
+    value: InitialCluster | None
+
+
 class _PaxosRound(msgspec.Struct):
     """The state of the Paxos round in which this node is the proposer."""
 
@@ -210,7 +212,7 @@ class _PaxosRound(msgspec.Struct):
     deadline: float
     acceptors: AcceptorSet
     """The acceptors when the round started. Only their responses count."""
-    promises: dict[NodeId, tuple[PaxosBallot, InitialCluster | None]]
+    promises: dict[NodeId, _Promise]
     value: InitialCluster | None = None
     """The proposed value, or None while promises are still being collected."""
     acceptances: dict[NodeId, None] = msgspec.field(default_factory=dict)
@@ -261,14 +263,19 @@ class Bootstrap:
         self._eligible: tuple[NodeId, ...] = ()
         self._quorum_since = inf
         """When a quorum of the acceptors became reachable, or infinity if there is none."""
-        self._next_leap = self._not_before = now
+        self._next_leap = now
+        """The earliest time at which `_highest` may take another implausibly large step."""
+        self._not_before = now
+        """The earliest time at which this node may start a round."""
         self._round: _PaxosRound | None = None
         self._cluster: InitialCluster | None = None
 
     def _resumed(self, state: BootstrapState | None) -> BootstrapState:
         fresh = BootstrapState(self._seeds)
-        if state is None or state.seeds == self._seeds:
-            return state or fresh
+        if state is None:
+            return fresh
+        if state.seeds == self._seeds:
+            return state
         if state.value is not None:
             # A majority of the previous acceptors may have chosen this value, so voting again could
             # bootstrap a second cluster.
@@ -304,10 +311,9 @@ class Bootstrap:
         adopted too.
         """
         accepted = self._state.value
-        self._finish(
-            accepted if accepted is not None and accepted.id == cluster.id else cluster,
-            chosen_here=False,
-        )
+        if accepted is not None and accepted.id == cluster.id:
+            cluster = accepted
+        self._finish(cluster, chosen_here=False)
 
     # Input and output.
 
@@ -317,27 +323,35 @@ class Bootstrap:
             if _is_valid(message.cluster):
                 self._finish(message.cluster, chosen_here=False)
             return
-        if not self._may_vote or sender == self._me or isinstance(message, SeedView):
+        if isinstance(message, SeedView):
+            return  # These are meant for `SeedCensus`.
+        if not self._may_vote or sender == self._me:
             return
-        if not self._has_same_seeds(message, sender):
-            return
-        ballot = message.promised if isinstance(message, BootstrapReject) else message.ballot
-        if is_leap(ballot.counter, self._highest.counter):
-            # Rate-limit large ballot increases to one step per second, so that a flood of bogus
-            # messages can't exhaust the ballot numbers.
-            if now >= self._next_leap:
-                self._next_leap = now + LEAP_INTERVAL
-                self._highest = PaxosBallot(self._highest.counter + LEAP)
+        if not self._has_same_seeds(message, sender) or self._throttles_ballot(message, now):
             return
         match message:
             case BootstrapPrepare() | BootstrapAccept():
                 self._respond_to_proposer(message, sender, now)
             case BootstrapPromise():
                 self._promised(message, sender)
-            case BootstrapAccepted(ballot):
-                self._accepted(ballot, sender)
+            case BootstrapAccepted():
+                self._accepted(message.ballot, sender)
             case BootstrapReject():
                 self._rejected(message, now)
+
+    def _throttles_ballot(self, message: _PaxosMessage, now: float) -> bool:
+        """Return whether to drop a message because its ballot is implausibly high.
+
+        We approach such a ballot by one step per second, so that a flood of bogus messages can't
+        exhaust the ballot numbers, while a node that is far behind still catches up.
+        """
+        ballot = message.promised if isinstance(message, BootstrapReject) else message.ballot
+        if not is_leap(ballot.counter, self._highest.counter):
+            return False
+        if now >= self._next_leap:
+            self._next_leap = now + LEAP_INTERVAL
+            self._highest = PaxosBallot(self._highest.counter + LEAP)
+        return True
 
     def wake(self, now: float) -> None:
         """Abandon the current round if it has timed out, and start a new round if one is due."""
@@ -357,7 +371,8 @@ class Bootstrap:
 
     def take(self) -> BootstrapEffects:
         """Return and clear the effects of this turn."""
-        effects, self._out = self._out, BootstrapEffects()
+        effects = self._out
+        self._out = BootstrapEffects()
         return effects
 
     # Acceptor.
@@ -365,13 +380,16 @@ class Bootstrap:
     def _respond_to_proposer(
         self, message: BootstrapPrepare | BootstrapAccept, sender: NodeId, now: float
     ) -> None:
+        """Act as an acceptor: promise a ballot (phase 1b) or accept its value (phase 2b)."""
         ballot = message.ballot
         if ballot.proposer != sender:
             return
         if self._cluster is not None:
+            # The bootstrap is over, but if we only know the cluster's ID, we can't announce it.
             if self._cluster.voters:
                 self._send(sender, BootstrapChosen(self._cluster))
             return
+
         self._highest = max(self._highest, ballot)
         if ballot < self._state.promised:
             self._send(sender, BootstrapReject(ballot, self._digest, self._state.promised))
@@ -380,6 +398,7 @@ class Bootstrap:
         self._not_before = max(self._not_before, now + self._round_timeout())
         if self._round is not None and self._round.ballot < ballot:
             self._end_round()
+
         if isinstance(message, BootstrapPrepare):
             self._promise(ballot)
             state = self._state
@@ -404,7 +423,7 @@ class Bootstrap:
         if ballot == self._state.accepted:
             assert value == self._state.value  # Each ballot proposes at most one value.
             return
-        self._state = BootstrapState(self._seeds, ballot, ballot, value)
+        self._state = BootstrapState(self._seeds, promised=ballot, accepted=ballot, value=value)
         self._out.persist = self._state
 
     # Proposer.
@@ -420,13 +439,13 @@ class Bootstrap:
         ballot = PaxosBallot(self._highest.counter + 1, self._me)
         self._highest = ballot
         self._promise(ballot)
-        own = (self._state.accepted, self._state.value)
+        own_promise = _Promise(self._state.accepted, self._state.value)
         self._round = _PaxosRound(
-            ballot, now + self._round_timeout(), self._acceptors, {self._me: own}
+            ballot, now + self._round_timeout(), self._acceptors, promises={self._me: own_promise}
         )
         self._out.diagnostics.append(BootstrapRoundStarted(ballot))
         self._broadcast(BootstrapPrepare(ballot, self._seeds))
-        self._start_accept_phase()
+        self._start_accept_phase()  # A sole acceptor is a quorum by itself.
 
     def _promised(self, message: BootstrapPromise, sender: NodeId) -> None:
         round = self._round
@@ -435,10 +454,10 @@ class Bootstrap:
         if sender not in round.acceptors.nodes:
             return
         if (message.accepted == _NONE) != (message.value is None):
-            return
+            return  # An accepted ballot always comes with its value.
         if message.value is not None and not _is_valid(message.value):
             return
-        round.promises[sender] = (message.accepted, message.value)
+        round.promises[sender] = _Promise(message.accepted, message.value)
         self._start_accept_phase()
 
     def _start_accept_phase(self) -> None:
@@ -451,8 +470,11 @@ class Bootstrap:
         assert round is not None
         if len(round.promises) < round.acceptors.quorum:
             return
-        _, value = max(round.promises.values(), key=lambda promise: promise[0])
-        round.value = self._new_cluster(round) if value is None else value
+        latest = max(round.promises.values(), key=lambda promise: promise.accepted)
+        if latest.value is None:
+            round.value = self._new_cluster(round)
+        else:
+            round.value = latest.value
         self._accept(round.ballot, round.value)
         self._broadcast(BootstrapAccept(round.ballot, self._digest, round.value))
         self._accepted(round.ballot, self._me)
@@ -476,8 +498,9 @@ class Bootstrap:
         self._not_before = now + self._round_timeout()
 
     def _end_round(self) -> None:
-        round, self._round = self._round, None
+        round = self._round
         assert round is not None
+        self._round = None
         self._out.diagnostics.append(
             BootstrapRoundLost(round.ballot, len(round.promises), len(round.acceptances))
         )
@@ -487,22 +510,25 @@ class Bootstrap:
 
         The cluster ID is derived from the ballot, so one ID never refers to two sets of voters.
         """
-        eligible = dict.fromkeys(self._eligible)
-        order = [
-            node_id
-            for node_id in (*round.promises, *self._acceptors.nodes, *self._eligible)
-            if node_id in eligible
-        ]
-        chosen = tuple(dict.fromkeys(order))[: voters_for(len(eligible), self._settings.voters)]
+        eligible = set(self._eligible)
+        by_preference = dict.fromkeys((*round.promises, *self._acceptors.nodes, *self._eligible))
+        candidates = [node_id for node_id in by_preference if node_id in eligible]
+        count = voters_for(len(eligible), self._settings.voters)
         suffix = xxh3(self._cluster_id + encode(round.ballot)).to_bytes(8, "big")
-        return InitialCluster(self._cluster_id[:8] + suffix, 1, tuple(sorted(chosen)), self._digest)
+        return InitialCluster(
+            id=self._cluster_id[:8] + suffix,
+            epoch=1,
+            voters=tuple(sorted(candidates[:count])),
+            seed_digest=self._digest,
+        )
 
     # Result and messages.
 
     def _finish(self, cluster: InitialCluster, *, chosen_here: bool) -> None:
         if self._cluster is not None:
             return
-        self._cluster = self._out.bootstrapped = cluster
+        self._cluster = cluster
+        self._out.bootstrapped = cluster
         self._round = None
         self._out.diagnostics.append(BootstrapEnded(cluster, chosen_here))
         if chosen_here:
@@ -511,9 +537,9 @@ class Bootstrap:
     def _round_timeout(self) -> float:
         return jittered(ROUND_TIMEOUT, (1.0, 2.0), self._random)
 
-    def _has_same_seeds(self, message: Any, sender: NodeId) -> bool:
+    def _has_same_seeds(self, message: _PaxosMessage, sender: NodeId) -> bool:
         if not isinstance(message, BootstrapPrepare):
-            return bool(message.seed_digest == self._digest)
+            return message.seed_digest == self._digest
         if message.seeds == self._seeds:
             return True
         self._out.diagnostics.append(AcceptorsDiffer(sender, message.seeds, self._seeds))

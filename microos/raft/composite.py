@@ -171,6 +171,7 @@ class CompositeStateMachine:
         if entry.kind == EntryKind.CONFIGURATION:
             self.configuration = decode_configuration(entry.data)
         if entry.kind == EntryKind.EMPTY:
+            # Each leader begins its tenure with a no-op entry, which holds its boot ID.
             tenure = Tenure(entry.index, int.from_bytes(entry.data[:8]))
             self.tenures = (*self.tenures, tenure)[-TENURES_MAX:]
         if entry.kind != EntryKind.COMMAND:
@@ -211,6 +212,7 @@ class CompositeStateMachine:
     def _perform(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
+        """Pass a command that isn't a duplicate to its state machine, and return the result."""
         if command.state_machine == SYSTEM:
             body = _system_command(command.body)
             if body is None:
@@ -251,6 +253,7 @@ class CompositeStateMachine:
     def _system(
         self, body: SystemCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
+        """Apply a system command, and tell all state machines of the sessions that it ended."""
         result: SystemResult
         match body:
             case OpenSession():
@@ -261,7 +264,8 @@ class CompositeStateMachine:
                 result, system_events = self._sessions.checkpoint(body)
             case RaiseClusterVersion(cluster_version):
                 self.cluster_version = max(self.cluster_version, cluster_version)
-                result, system_events = EndSessionsResult(()), ()
+                result = EndSessionsResult(())  # This command has no result type of its own.
+                system_events = ()
         events.extend((SYSTEM, event) for event in system_events)
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
         if ended:
@@ -316,6 +320,8 @@ class CompositeStateMachine:
                 self.tenures,
             )
         )
+        # Serialize every state machine now, because entries may be applied while the caller is
+        # still consuming the chunks.
         chunks = [
             _encode_chunks(number, state_machine.version, state_machine.snapshot())
             for number, state_machine in self._state_machines.items()
@@ -325,12 +331,11 @@ class CompositeStateMachine:
 
     def snapshot_only(self, numbers: Iterable[int]) -> list[bytes]:
         """Serialize only the given state machines into chunks."""
-        state_machines = [(number, self._state_machines[number]) for number in numbers]
-        return [
-            chunk
-            for number, state_machine in state_machines
-            for chunk in _encode_chunks(number, state_machine.version, state_machine.snapshot())
-        ]
+        chunks: list[bytes] = []
+        for number in numbers:
+            state_machine = self._state_machines[number]
+            chunks += _encode_chunks(number, state_machine.version, state_machine.snapshot())
+        return chunks
 
     def replace(self, chunks: Sequence[bytes]) -> None:
         """Restore the state machines contained in `chunks`, leaving the others untouched.
@@ -355,27 +360,33 @@ class CompositeStateMachine:
             RemoteProtocolError: If the chunks are invalid or belong to an unknown state machine.
                 The state is unusable afterward.
         """
-        self._load({**dict.fromkeys(self._state_machines, b""), **self._reassemble(chunks)})
+        empty_states = dict.fromkeys(self._state_machines, b"")
+        self._load(empty_states | self._reassemble(chunks))
 
     def projection_chunks(self, node_id: NodeId, projections: Mapping[int, bytes]) -> list[bytes]:
         """Return chunks that carry `projections` and its own sessions to an untrusted client."""
-        infos = self._sessions.infos.items()
-        own = tuple(
-            SessionSnapshot(id, info, 0, ()) for id, info in infos if info.node_id == node_id
+        # Only a member ever returns a cached result, so the client's sessions come without them.
+        own_sessions = tuple(
+            SessionSnapshot(session_id, info, acknowledged=0, results=())
+            for session_id, info in self._sessions.infos.items()
+            if info.node_id == node_id
         )
         system = _SystemState(
             self.applied,
             self.time,
             self.configuration,
-            own,
+            own_sessions,
             self.cluster_version,
             self.tenures[-1:],
         )
         chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system)))
         for number, projection in projections.items():
             version = self._state_machines[number].version
-            empty = [encode(_SnapshotChunk(number, version, b""))]
-            chunks += list(_encode_chunks(number, version, projection)) or empty
+            if projection:
+                chunks += _encode_chunks(number, version, projection)
+            else:
+                # Without any chunk, `load_projections` would leave this state machine untouched.
+                chunks.append(encode(_SnapshotChunk(number, version, b"")))
         return chunks
 
     def load_projections(
@@ -389,10 +400,10 @@ class CompositeStateMachine:
         Raises:
             RemoteProtocolError: As for `restore`.
         """
-        joined = {
-            number: data if number == SYSTEM else expand(number, data)
-            for number, data in self._reassemble(chunks).items()
-        }
+        joined = self._reassemble(chunks)
+        for number, data in joined.items():
+            if number != SYSTEM:
+                joined[number] = expand(number, data)
         self._load(joined)
         return tuple((number, StateMachineRestored(self.applied)) for number in sorted(joined))
 
@@ -433,20 +444,23 @@ class CompositeStateMachine:
         for data in chunks:
             chunk = _decode_chunk(data)
             parts.setdefault(chunk.state_machine, []).append(chunk)
-        for number, found in parts.items():
+
+        joined = {}
+        for number, its_chunks in parts.items():
             if number != SYSTEM and number not in self._state_machines:
                 raise RemoteProtocolError(
                     f"expected a snapshot of state machines {list(self._state_machines)}, "
                     f"got {number}; register the same state machines on every node"
                 )
             expected = SYSTEM_VERSION if number == SYSTEM else self._state_machines[number].version
-            versions = {chunk.version for chunk in found}
+            versions = {chunk.version for chunk in its_chunks}
             if versions != {expected}:
                 raise RemoteProtocolError(
                     f"expected snapshot version {expected} for state machine {number}, "
                     f"got {sorted(versions)}"
                 )
-        return {n: b"".join(chunk.payload for chunk in found) for n, found in parts.items()}
+            joined[number] = b"".join(chunk.payload for chunk in its_chunks)
+        return joined
 
     def restored(self) -> tuple[tuple[int, object], ...]:
         """Return the events to deliver to each state machine's listeners after `restore`."""

@@ -79,15 +79,19 @@ def leave_joint(configuration: Configuration) -> Configuration:
 def _changed(
     configuration: Configuration, change: ConfigurationChange, *, joint: bool
 ) -> Configuration:
-    removed = {*change.remove}
-    demoted = {node_id for node_id in change.add_learners if node_id in configuration.voters}
-    voting = {*configuration.voters, *change.add_voters} - removed - demoted
-    learning = {*configuration.learners, *change.add_learners} - removed - {*change.add_voters}
+    removed = set(change.remove)
+    promoted = set(change.add_voters)
+    demoted = set(change.add_learners) & set(configuration.voters)
+    voting = (set(configuration.voters) | promoted) - removed - demoted
+    learning = {*configuration.learners, *change.add_learners} - removed - promoted
+    if not joint:
+        return Configuration(voters=tuple(sorted(voting)), learners=tuple(sorted(learning)))
+    # Demoted voters still vote in the outgoing set, so they can't be learners yet.
     return Configuration(
         voters=tuple(sorted(voting)),
-        outgoing=configuration.voters if joint else (),
-        learners=tuple(sorted(learning - demoted if joint else learning)),
-        learners_next=tuple(sorted(demoted)) if joint else (),
+        outgoing=configuration.voters,
+        learners=tuple(sorted(learning - demoted)),
+        learners_next=tuple(sorted(demoted)),
     )
 
 
@@ -99,9 +103,9 @@ def is_valid(configuration: Configuration) -> bool:
         configuration.learners,
         configuration.learners_next,
     )
-    return (
-        all(part == tuple(sorted(set(part))) for part in parts)
-        and not {*configuration.learners} & {*voters(configuration)}
-        and {*configuration.learners_next} <= {*configuration.outgoing}
-        and not {*configuration.learners_next} & {*configuration.voters}
-    )
+    if any(part != tuple(sorted(set(part))) for part in parts):
+        return False
+    if not set(configuration.learners).isdisjoint(voters(configuration)):
+        return False
+    being_demoted = set(configuration.outgoing) - set(configuration.voters)
+    return set(configuration.learners_next) <= being_demoted

@@ -60,7 +60,7 @@ from microos.raft.election import (
     ElectionRole,
     ElectionTimer,
     VoteTally,
-    commit_position,
+    commit_term,
     timeout_for,
     vote_response,
 )
@@ -158,8 +158,8 @@ class Raft:
             boot: This process's random boot ID, which marks its tenures (see `lineage.py`).
         """
         assert settings.heartbeat_interval <= settings.election_timeout_max / 8
-        snapshot = log.mark.index if log.mark is not None else 0
-        assert max(snapshot, log.first_index - 1) <= applied <= log.last_index
+        snapshot_index = log.mark.index if log.mark is not None else 0
+        assert max(snapshot_index, log.first_index - 1) <= applied <= log.last_index
 
         self.id = id
         self.log = log
@@ -171,6 +171,7 @@ class Raft:
         """The highest fsync latency reported in the last election we won, in microseconds."""
         self._now = now
         self._next_leap = now
+        """The earliest time at which the term may take another implausibly large step."""
 
         self.term = hard_state.term
         self.vote = hard_state.vote
@@ -229,23 +230,21 @@ class Raft:
         member was stalled, in which case the member neither starts an election nor marks peers as
         unresponsive.
         """
-        late = now - self.deadline
+        lateness = now - self.deadline
         self._now = max(self._now, now)
-        if late < 0:
+        if lateness < 0:
             return
-        was_late = late > LATE_WAKE_RATIO * self._settings.election_timeout_max
-        if was_late:
-            self._emit(diagnostics.LateWake(late))
-        self._wake_leader(late if was_late else 0.0)
+        was_stalled = lateness > LATE_WAKE_RATIO * self._settings.election_timeout_max
+        if was_stalled:
+            self._emit(diagnostics.LateWake(lateness))
+            self._wake_leader(late=lateness)
+        else:
+            self._wake_leader(late=0.0)
         if self.role is not ElectionRole.LEADER and self._now >= self._timer.deadline:
-            if was_late or not self._can_campaign():
-                self._timer.rearm(self._now)
-                if not was_late and not self._may_lead(self.id):
-                    self._set_leader(None)  # Make observers fail over to another member.
-            else:
-                self._start_election()
+            self._on_election_timeout(was_stalled=was_stalled)
         self._check_stall()
-        self._out.dropped.extend(self._reads.expire(self._now, self._settings.election_timeout_max))
+        expired_reads = self._reads.expire(self._now, self._settings.election_timeout_max)
+        self._out.dropped.extend(expired_reads)
 
     @property
     def deadline(self) -> float:
@@ -257,7 +256,9 @@ class Raft:
             due = self._timer.deadline
         if self._reads.oldest is not None:
             due = min(due, self._reads.oldest + self._settings.election_timeout_max)
-        return min(due, self._stall_deadline()) if self._writes.batches else due
+        if self._writes.batches:
+            due = min(due, self._stall_deadline())
+        return due
 
     def take(self) -> RaftEffects:
         """Return and clear the effects of this turn."""
@@ -266,8 +267,11 @@ class Raft:
             self._out.messages.extend(self.leadership.replication.appends(self.commit))
         state = HardState(self.term, self.vote, self.commit)
         persist = self._writes.take_batch(state, self.log, self._now)
+        # Promises wait for the newest batch, so this turn's batch has to be taken first. Otherwise,
+        # a vote or an acknowledgement could be sent before the state behind it is durable.
         self._out.messages.extend(self._writes.hold(self.id))
-        effects, self._out = self._out, RaftEffects()
+        effects = self._out
+        self._out = RaftEffects()
         effects.persist = persist
         effects.committed = self._apply_queue.take_batch(self.commit)
         return effects
@@ -288,7 +292,7 @@ class Raft:
         if self.leadership is not None:
             return self.leadership.propose(data, self._now)
         if leader_only or self.leader is None:
-            return ProposalDropped("not_leader" if self.leader else "no_leader", self.leader)
+            return self._redirect_proposal()
         for commands in split_commands(data, APPEND_BYTES_MAX):
             self._out.send(self.leader, ProposeRequest(self.term, commands))
         return ProposalForwarded(self.leader)
@@ -303,12 +307,16 @@ class Raft:
         """
         self._now = max(self._now, now)
         if self.leadership is None:
-            return ProposalDropped("not_leader" if self.leader else "no_leader", self.leader)
+            return self._redirect_proposal()
         outcome = self.leadership.change(
             change, self.configuration, applied=self._apply_queue.applied, now=self._now
         )
         self._adopt_configuration()
         return outcome
+
+    def _redirect_proposal(self) -> ProposalDropped:
+        reason = "not_leader" if self.leader else "no_leader"
+        return ProposalDropped(reason, self.leader)
 
     def read(self, context: int, now: float) -> None:
         """Request the read index for a linearizable read.
@@ -324,14 +332,18 @@ class Raft:
         """
         self._now = max(self._now, now)
         if self.leadership is not None:
-            if not self._reads.wait(LinearizableRead(None, context)):
+            is_queued = self._reads.wait(LinearizableRead(None, context))
+            if not is_queued:
                 self._out.dropped.append(context)
             return
-        number = None if self.leader is None else self._reads.forward(context, self._now)
-        if self.leader is None or number is None:
+        if self.leader is None:
             self._out.dropped.append(context)
             return
-        self._out.send(self.leader, ReadIndexRequest(self.term, number))
+        request_number = self._reads.forward(context, self._now)
+        if request_number is None:  # Too many reads are pending.
+            self._out.dropped.append(context)
+            return
+        self._out.send(self.leader, ReadIndexRequest(self.term, request_number))
 
     def transfer(self, to: NodeId, now: float) -> None:
         """Transfer leadership to the voter `to`, giving up after half the election timeout.
@@ -393,13 +405,14 @@ class Raft:
     @property
     def has_effects(self) -> bool:
         """Whether `take` would return messages, reads, diagnostic events or committed entries."""
-        leadership, out = self.leadership, self._out
-        return (
-            bool(out.messages or out.reads or out.dropped or out.diagnostics)
-            or self._writes.has_promises
-            or (leadership is not None and leadership.replication.has_scheduled)
-            or self._apply_queue.has_next(self.commit)
-        )
+        out = self._out
+        if out.messages or out.reads or out.dropped or out.diagnostics:
+            return True
+        if self._writes.has_promises:
+            return True
+        if self.leadership is not None and self.leadership.replication.has_scheduled:
+            return True
+        return self._apply_queue.has_next(self.commit)
 
     @property
     def own_term_committed(self) -> bool:
@@ -419,13 +432,16 @@ class Raft:
         assert self.term >= self._writes.submitted.term
         assert self.term > 0 or not self.vote
         assert self.commit <= self.log.last_index
-        assert (self.role is ElectionRole.LEADER) == (self.leadership is not None)
-        assert (self.role in (ElectionRole.PRE_CANDIDATE, ElectionRole.CANDIDATE)) == (
-            self._tally is not None
-        )
-        assert self.role is not ElectionRole.PRE_CANDIDATE or self.leader is None
-        assert self.role is not ElectionRole.CANDIDATE or self.vote == self.id
-        assert (self.leader == self.id) == (self.role is ElectionRole.LEADER)
+
+        is_leader = self.role is ElectionRole.LEADER
+        is_campaigning = self.role in (ElectionRole.PRE_CANDIDATE, ElectionRole.CANDIDATE)
+        assert is_leader == (self.leadership is not None)
+        assert is_leader == (self.leader == self.id)
+        assert is_campaigning == (self._tally is not None)
+        if self.role is ElectionRole.PRE_CANDIDATE:
+            assert self.leader is None
+        if self.role is ElectionRole.CANDIDATE:
+            assert self.vote == self.id
         if self.leadership is not None:
             self.leadership.check(self.configuration)
         assert all(node_id != self.id for node_id, _ in self._out.messages)
@@ -436,37 +452,53 @@ class Raft:
     # Terms.
 
     def _step(self, message: Message, sender: NodeId) -> None:
-        # Requests forwarded to the leader are valid regardless of the sender's term.
+        """Compare the term of a peer's message with ours, and dispatch it unless it is stale."""
         match message:
-            case ProposeRequest():
-                if self.leadership is not None and self._is_member(sender):
-                    self.leadership.propose(message.data, self._now)
+            case ProposeRequest() | ReadIndexRequest() | TransferLeader():
+                # Requests forwarded to the leader are valid regardless of the sender's term.
+                self._receive_forwarded(message, sender)
                 return
-            case ReadIndexRequest():
-                if self.leadership is not None and self._is_member(sender):
-                    self._reads.wait(LinearizableRead(sender, message.context))
-                return
-            case TransferLeader():
-                if self.leadership is not None and self._is_member(sender):
-                    self._start_transfer(self.leadership, message.to)
-                return
-            case PreVoteRequest() | VoteRequest() if self._timer.ignores_votes(
-                message,
-                term=self.term,
-                role=self.role,
-                leader=self.leader,
-                stalled=self._writes.is_stalled(self._now, 2),
-                now=self._now,
-            ):
-                return
+            case PreVoteRequest() | VoteRequest():
+                # This has to precede the comparison of terms. Merely adopting the candidate's term
+                # would already depose the leader whose lease we are protecting.
+                if self._ignores_vote_request(message):
+                    return
 
-        if message.term > self.term:
-            if self._ignores_term(message, sender) or not self._handle_higher_term(message, sender):
-                return
-        elif message.term < self.term:
+        if message.term < self.term:
             self._respond_to_lower_term(message, sender)
             return
+        if message.term > self.term:
+            if self._ignores_term(message, sender):
+                return
+            may_process = self._handle_higher_term(message, sender)
+            if not may_process:
+                return
         self._dispatch(message, sender)
+
+    def _receive_forwarded(
+        self, request: ProposeRequest | ReadIndexRequest | TransferLeader, sender: NodeId
+    ) -> None:
+        """Serve another member's request if this member leads. It is never forwarded again."""
+        leadership = self.leadership
+        if leadership is None or sender not in leadership.replication.progress:
+            return
+        match request:
+            case ProposeRequest():
+                leadership.propose(request.data, self._now)
+            case ReadIndexRequest():
+                self._reads.wait(LinearizableRead(sender, request.context))
+            case TransferLeader():
+                self._start_transfer(leadership, request.to)
+
+    def _ignores_vote_request(self, request: PreVoteRequest | VoteRequest) -> bool:
+        return self._timer.ignores_votes(
+            request,
+            term=self.term,
+            role=self.role,
+            leader=self.leader,
+            stalled=self._writes.is_stalled(self._now, times=2),
+            now=self._now,
+        )
 
     def _is_member(self, node_id: NodeId) -> bool:
         """Return whether the node is a member, or was removed but is still being replicated to."""
@@ -509,85 +541,79 @@ class Raft:
     def _handle_higher_term(self, message: Message, sender: NodeId) -> bool:
         """Adopt a higher term, unless the message belongs to a pre-vote.
 
-        Large term increases are rate-limited to one step per second. That way, a flood of bogus
-        messages can neither exhaust the term space nor push one member's term far beyond the rest
-        of the group, while a member that is far behind still catches up.
-
         Returns:
             False if the message can't be processed yet.
         """
         match message:
-            case PreVoteRequest():
-                pass
-            case PreVoteResponse(granted=True):
-                pass
+            case PreVoteRequest() | PreVoteResponse(granted=True):
+                pass  # These carry the term that a pre-candidate proposes, not the sender's own.
             case _ if message.term > max(TERM_MAX, self.term + TERM_LEAP):
-                if self._now < self._next_leap:
-                    return False
-                self._next_leap = self._now + LEAP_INTERVAL
-                term = min(message.term, Term(max(TERM_MAX, self.term + LEAP)))
-                self._become_follower(term, None, "higher_term")
-                return term == message.term
+                return self._leap_toward(message.term)
             case AppendRequest() | HeartbeatRequest() | InstallSnapshot():
-                self._become_follower(message.term, sender, "higher_term")
+                self._become_follower(message.term, leader=sender, reason="higher_term")
             case _:
-                self._become_follower(message.term, None, "higher_term")
+                self._become_follower(message.term, reason="higher_term")
         return True
+
+    def _leap_toward(self, target: Term) -> bool:
+        """Take one step toward an implausibly high term, and return whether that reached it.
+
+        The steps are limited to one per second. That way, a flood of bogus messages can neither
+        exhaust the term space nor push one member's term far beyond the rest of the group, while a
+        member that is far behind still catches up.
+        """
+        if self._now < self._next_leap:
+            return False
+        self._next_leap = self._now + LEAP_INTERVAL
+        highest_allowed = Term(max(TERM_MAX, self.term + LEAP))
+        term = min(target, highest_allowed)
+        self._become_follower(term, reason="higher_term")
+        return term == target
 
     def _respond_to_lower_term(self, message: Message, sender: NodeId) -> None:
         """Respond to a stale message if its sender needs to learn the current term."""
         match message:
             case PreVoteRequest():
-                rejected = PreVoteResponse(
-                    self.term, False, *commit_position(self.log, self.commit)
+                rejection = PreVoteResponse(
+                    self.term,
+                    granted=False,
+                    commit=self.commit,
+                    commit_term=commit_term(self.log, self.commit),
                 )
-                self._writes.promise(sender, rejected)
+                self._writes.promise(sender, rejection)
             case AppendRequest() | HeartbeatRequest():
                 self._writes.promise(sender, AppendResponse(self.term, Index(0)))
 
     def _dispatch(self, message: Message, sender: NodeId) -> None:
+        """Handle a message of the current term, or one that belongs to a pre-vote."""
         match message:
             case PreVoteRequest() | VoteRequest():
                 self._receive_vote_request(message, sender)
             case PreVoteResponse() | VoteResponse():
                 self._receive_vote_response(message, sender)
             case AppendRequest():
-                if self._accept_leader(sender):
-                    self._receive_append(message, sender)
+                self._receive_append(message, sender)
             case HeartbeatRequest():
-                if self._accept_leader(sender):
-                    self._commit_from_heartbeat(message.commit, sender)
-                    self._out.send(
-                        sender, HeartbeatResponse(self.term, message.round, message.sent_ms)
-                    )
+                self._receive_heartbeat(message, sender)
             case InstallSnapshot():
-                if self._accept_leader(sender):
-                    self._receive_snapshot(message.mark, sender)
+                self._receive_snapshot(message.mark, sender)
             case AppendResponse():
                 self._receive_append_response(message, sender)
             case HeartbeatResponse():
-                if self.leadership is not None and self._is_member(sender):
-                    now_ms = self.leadership.age_ms(self._now)
-                    self.leadership.replication.on_heartbeat_response(
-                        sender, message.sent_ms, now_ms
-                    )
-                    self._reads.echo(sender, message.round)
-                    self._confirm_reads()
+                self._receive_heartbeat_response(message, sender)
             case TimeoutNow():
-                may_ask = self._is_voter(sender) if self.leader is None else sender == self.leader
-                if may_ask and self.role is ElectionRole.FOLLOWER and self._can_campaign():
-                    self._become_candidate(force=True)
+                self._receive_timeout_now(sender)
             case ReadIndexResponse():
-                is_valid = sender == self.leader
-                context = self._reads.resolve(message.context) if is_valid else None
-                if context is not None:
-                    self._out.reads.append(ReadReady(context, message.index))
+                self._receive_read_index(message, sender)
             case _:
                 raise AssertionError(f"unexpected message: {message}")
 
     # Roles.
 
-    def _become_follower(self, term: Term, leader: NodeId | None, reason: str) -> None:
+    def _become_follower(
+        self, term: Term, *, leader: NodeId | None = None, reason: str = ""
+    ) -> None:
+        """Become a follower in `term`. If this member was the leader, `reason` says why it quit."""
         if self.leadership is not None:
             self._emit(diagnostics.SteppedDown(self.term, reason))
         self._set_term(term)
@@ -645,7 +671,8 @@ class Raft:
     def _set_term(self, term: Term) -> None:
         assert term >= self.term
         if term > self.term:
-            self.term, self.vote = term, NO_VOTE
+            self.term = term
+            self.vote = NO_VOTE
             self._emit(diagnostics.TermChanged(term))
 
     def _set_role(self, role: ElectionRole) -> None:
@@ -672,13 +699,33 @@ class Raft:
         if self.leader not in (None, sender) and self.has_active_leader(self._now):
             return False
         if self.role is not ElectionRole.FOLLOWER:
-            self._become_follower(self.term, sender, "")
+            self._become_follower(self.term, leader=sender)
         if sender != self.leader:
             self._set_leader(sender)
         self._timer.on_leader_contact(self._now)
         return True
 
     # Elections.
+
+    def _on_election_timeout(self, *, was_stalled: bool) -> None:
+        if was_stalled:
+            # The leader's heartbeats may be waiting unread, so its silence proves nothing yet.
+            self._timer.rearm(self._now)
+        elif self._can_campaign():
+            self._start_election()
+        else:
+            self._timer.rearm(self._now)
+            if not self._may_lead(self.id):
+                self._set_leader(None)  # Make observers fail over to another member.
+
+    def _receive_timeout_now(self, sender: NodeId) -> None:
+        """Campaign without a pre-vote, because the leader is transferring leadership to us."""
+        if self.leader is None:
+            may_be_leader = self._is_voter(sender)
+        else:
+            may_be_leader = sender == self.leader
+        if may_be_leader and self.role is ElectionRole.FOLLOWER and self._can_campaign():
+            self._become_candidate(force=True)
 
     def _can_campaign(self) -> bool:
         return (
@@ -718,18 +765,19 @@ class Raft:
         assert tally is not None
         tally.record(voter, granted)
         outcome = tally.outcome(self.configuration)
-        if outcome is VoteResult.WON:
-            self._voters_sync_time = tally.sync_time
-            self._adapt_timeout()
-        match outcome:
-            case VoteResult.WON if tally.is_pre_vote:
-                self._become_candidate(force=False)
-            case VoteResult.WON:
-                self._become_leader()
-            case VoteResult.LOST:
-                self._become_follower(self.term, None, "")
-            case VoteResult.PENDING:
-                pass
+        if outcome is VoteResult.PENDING:
+            return
+        if outcome is VoteResult.LOST:
+            self._become_follower(self.term)
+            return
+        # Adapt the timeout before the role changes, so that the next role's deadlines already
+        # allow for the voters' disks.
+        self._voters_sync_time = tally.sync_time
+        self._adapt_timeout()
+        if tally.is_pre_vote:
+            self._become_candidate(force=False)
+        else:
+            self._become_leader()
 
     def _other_voters(self) -> list[NodeId]:
         return [
@@ -748,35 +796,50 @@ class Raft:
             return
         self._commit_to(commit)
         if self._tally is not None and not self._may_lead(self.id):
-            self._become_follower(self.term, None, "")
+            self._become_follower(self.term)
 
     # Follower.
 
     def _receive_append(self, message: AppendRequest, sender: NodeId) -> None:
+        if not self._accept_leader(sender):
+            return
         last_time = self.log.last_time
         if any(is_leap(entry.time, last_time, LOG_TIME_LEAP) for entry in message.entries):
-            return
-        response, cut = handle_append(self.log, message, self.commit)
-        if cut is not None:
-            self._emit(diagnostics.LogTruncated(cut))
+            return  # Log time never goes back, so a bogus timestamp would stay with us for good.
+
+        response, truncated_at = handle_append(self.log, message, self.commit)
+        if truncated_at is not None:
+            self._emit(diagnostics.LogTruncated(truncated_at))
         self._adopt_configuration()
-        commit, self.leader_commit = self.commit, message.commit
+
+        commit_before = self.commit
+        self.leader_commit = message.commit
         if not response.reject and self._may_lead(sender):
             # Local entries beyond the appended range may conflict with the leader's log, so don't
             # commit them.
             self._commit_to(min(message.commit, response.index))
-        # Skip the response if the request only advanced the commit index.
-        if message.entries or response.reject or self.commit == commit:
+
+        # A request that only advanced the commit index needs no response.
+        needs_response = message.entries or response.reject or self.commit == commit_before
+        if needs_response:
             self._writes.promise(sender, response)
 
-    def _commit_from_heartbeat(self, commit: Index, sender: NodeId) -> None:
-        """Adopt a heartbeat's commit index, which the leader caps at our match index."""
-        if commit <= self.log.last_index and (commit <= self.commit or self._may_lead(sender)):
-            self._commit_to(commit)
+    def _receive_heartbeat(self, heartbeat: HeartbeatRequest, sender: NodeId) -> None:
+        if not self._accept_leader(sender):
+            return
+        # The leader caps the commit index at our match index, so unlike an append, a heartbeat
+        # needs no consistency check.
+        if self.commit < heartbeat.commit <= self.log.last_index and self._may_lead(sender):
+            self._commit_to(heartbeat.commit)
+        self._out.send(sender, HeartbeatResponse(self.term, heartbeat.round, heartbeat.sent_ms))
 
     def _receive_snapshot(self, mark: SnapshotMark, sender: NodeId) -> None:
+        if not self._accept_leader(sender):
+            return
         if mark.index > self.commit:
             if self.log.term(mark.index) == mark.term:
+                # We already have all that the snapshot covers. Restoring it would discard the
+                # entries after it, which we may have acknowledged.
                 self._commit_to(mark.index)
             else:
                 self._restore(mark)
@@ -801,11 +864,21 @@ class Raft:
         if sender == leadership.transferee and leadership.replication.is_caught_up(sender):
             self._complete_transfer(leadership, sender)
 
+    def _receive_heartbeat_response(self, response: HeartbeatResponse, sender: NodeId) -> None:
+        leadership = self.leadership
+        if leadership is None or sender not in leadership.replication.progress:
+            return
+        now_ms = leadership.age_ms(self._now)
+        leadership.replication.on_heartbeat_response(sender, response.sent_ms, now_ms)
+        self._reads.echo(sender, response.round)
+        self._confirm_reads()
+
     def _advance_commit(self, leadership: Leadership) -> None:
         index = leadership.replication.committed(self.configuration)
         if index is None or index <= self.commit:
             return
         committed = self.log.slice(Index(self.commit + 1), index)
+        # Subtract only what `Leadership` has counted: its own entries, other than the no-op.
         leadership.uncommitted_bytes -= sum(
             len(entry.data)
             for entry in committed
@@ -818,28 +891,34 @@ class Raft:
         leadership = self.leadership
         if leadership is None:
             return
-        applied = self._apply_queue.applied
-        if not leadership.check_quorum(
-            self.configuration, applied=applied, late=late, now=self._now
-        ):
-            self._become_follower(self.term, None, "quorum")
+        has_quorum = leadership.check_quorum(
+            self.configuration, applied=self._apply_queue.applied, late=late, now=self._now
+        )
+        if not has_quorum:
+            self._become_follower(self.term, reason="quorum")
         elif self._is_removed(leadership) and leadership.transferee is None:
-            self._become_follower(self.term, None, "removed")
+            self._become_follower(self.term, reason="removed")
         elif self._now >= leadership.heartbeat_deadline:
             self._send_heartbeats(leadership)
 
     def _send_heartbeats(self, leadership: Leadership) -> None:
         self._out.messages.extend(leadership.heartbeats(self.commit, self._reads.round, self._now))
 
+    def _transfer_to_best_successor(self, leadership: Leadership) -> None:
+        successor = leadership.replication.best_successor(self.configuration)
+        if successor is not None:
+            self._start_transfer(leadership, successor)
+
     def _start_transfer(self, leadership: Leadership, to: NodeId) -> None:
-        if leadership.start_transfer(to, self.configuration, self._now):
+        is_caught_up = leadership.start_transfer(to, self.configuration, self._now)
+        if is_caught_up:
             self._complete_transfer(leadership, to)
 
     def _complete_transfer(self, leadership: Leadership, to: NodeId) -> None:
         self._out.send(to, TimeoutNow(self.term))
         if self._is_removed(leadership):
             # The new leader won't send heartbeats to a removed member, so step down now.
-            self._become_follower(self.term, None, "removed")
+            self._become_follower(self.term, reason="removed")
 
     # Reads.
 
@@ -852,10 +931,11 @@ class Raft:
         assert leadership is not None
         if not self._reads.waiting or self.log.term(self.commit) != self.term:
             return
-        self._reads.echo(self.id, self._reads.open_round(self.commit))
+        round_number = self._reads.open_round(self.commit)
+        self._reads.echo(self.id, round_number)
         # Include the learners, so that this read round can replace the next periodic heartbeat.
         self._send_heartbeats(leadership)
-        self._confirm_reads()
+        self._confirm_reads()  # A sole voter is a quorum by itself.
 
     def _confirm_reads(self) -> None:
         for number, index, reads in self._reads.confirmed(self.configuration):
@@ -867,6 +947,13 @@ class Raft:
                     self._out.send(
                         read.requester, ReadIndexResponse(self.term, read.context, index)
                     )
+
+    def _receive_read_index(self, response: ReadIndexResponse, sender: NodeId) -> None:
+        if sender != self.leader:
+            return
+        context = self._reads.resolve(response.context)
+        if context is not None:
+            self._out.reads.append(ReadReady(context, response.index))
 
     # Committing and applying.
 
@@ -886,9 +973,7 @@ class Raft:
         leadership.leave_joint(self.configuration, applied=index, now=self._now)
         self._adopt_configuration()
         if self._is_removed(leadership):
-            successor = leadership.replication.best_successor(self.configuration)
-            if successor is not None:
-                self._start_transfer(leadership, successor)
+            self._transfer_to_best_successor(leadership)
 
     def _is_removed(self, leadership: Leadership) -> bool:
         """Return whether this leader has committed a configuration in which it does not vote."""
@@ -902,19 +987,21 @@ class Raft:
         configuration = self.log.configuration
         if configuration is self.configuration:
             return
-        voted = configurations.is_voter(self.configuration, self.id)
+        was_voter = configurations.is_voter(self.configuration, self.id)
         self.configuration = configuration
         self._emit(diagnostics.ConfigurationChanged(configuration))
-        if not voted and configurations.is_voter(configuration, self.id):
+        if not was_voter and configurations.is_voter(configuration, self.id):
             self._timer.rearm(self._now)
         if self.leadership is not None:
             self.leadership.set_configuration(configuration, self._now)
+            # The responses so far may already amount to a quorum of the new voters.
             self._advance_commit(self.leadership)
             self._confirm_reads()
 
     # Durability.
 
     def _persisted(self, token: PersistToken) -> None:
+        """Act on the batches up to `token` being durable, and send the promises they held back."""
         for batch in self._writes.persisted(token, self._now):
             if batch.snapshot:
                 self._restored(batch.snapshot)
@@ -924,11 +1011,11 @@ class Raft:
                 self.log.persisted(batch.last, batch.last_term)
         for node_id, message in self._writes.released(token):
             if message.term < self.term:
-                pass  # The term has changed, so this vote or acknowledgement may be stale.
-            elif node_id != self.id:
-                self._out.send(node_id, message)
+                continue  # The term has changed, so this vote or acknowledgement may be stale.
+            if node_id == self.id:
+                self._dispatch(message, self.id)  # A candidate's vote for itself.
             else:
-                self._dispatch(message, self.id)
+                self._out.send(node_id, message)
         if self.leadership is not None:
             self.leadership.replication.acknowledge_own()
             self._advance_commit(self.leadership)
@@ -955,7 +1042,7 @@ class Raft:
         if not self._writes.stall_reported:
             return self._writes.stalls_at()
         if self.leadership is not None and self._other_voters():
-            return self._writes.stalls_at(2)
+            return self._writes.stalls_at(times=2)
         return math.inf
 
     def _check_stall(self) -> None:
@@ -971,13 +1058,12 @@ class Raft:
         is_new = not self._writes.stall_reported
         if is_new:
             self._writes.stall_reported = True
-            self._emit(diagnostics.DiskStalled(round(self._now - self._writes.oldest, 3)))
+            age = self._now - self._writes.oldest
+            self._emit(diagnostics.DiskStalled(round(age, 3)))
         leadership = self.leadership
         if leadership is None or not self._other_voters():
             return
-        if self._writes.is_stalled(self._now, 2):
-            self._become_follower(self.term, None, "stalled")
+        if self._writes.is_stalled(self._now, times=2):
+            self._become_follower(self.term, reason="stalled")
         elif is_new and leadership.transferee is None:
-            successor = leadership.replication.best_successor(self.configuration)
-            if successor is not None:
-                self._start_transfer(leadership, successor)
+            self._transfer_to_best_successor(leadership)

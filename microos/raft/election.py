@@ -101,9 +101,9 @@ class ElectionTimer:
 
     def adapt(self, settings: RaftSettings, now: float) -> None:
         """Apply a changed election timeout as if it had been in effect since the timer started."""
-        longer = settings.election_timeout_max / self._settings.election_timeout_max
-        self.deadline = max(now, self.deadline + (longer - 1) * self._timeout)
-        self._timeout *= longer
+        factor = settings.election_timeout_max / self._settings.election_timeout_max
+        self.deadline = max(now, self.deadline + (factor - 1) * self._timeout)
+        self._timeout *= factor
         self._settings = settings
 
     def vote_granted(self, now: float) -> None:
@@ -145,11 +145,11 @@ class ElectionTimer:
         """
         if isinstance(request, VoteRequest) and request.force:
             return False
-        in_lease = leader is not None and (
-            role is ElectionRole.LEADER or self.has_active_leader(now)
-        )
-        held = in_lease and request.term > term
-        return held or now < self._grant_after or stalled
+        if stalled or now < self._grant_after:
+            return True
+        if leader is None or request.term <= term:
+            return False  # There is no leader that this request could depose.
+        return role is ElectionRole.LEADER or self.has_active_leader(now)
 
 
 def vote_response(
@@ -177,17 +177,21 @@ def vote_response(
         sync_time: The time it takes this member to persist a vote, in microseconds.
     """
     is_pre_vote = isinstance(request, PreVoteRequest)
-    is_free = state.vote == sender or (not state.vote and leader is None)
-    is_ahead = is_pre_vote and request.term > state.term
-    kind = PreVoteResponse if is_pre_vote else VoteResponse
-    if (is_free or is_ahead) and log.is_up_to_date(request.last_index, request.last_term):
-        return kind(request.term, granted=True, sync_time=sync_time)
-    return kind(state.term, False, *commit_position(log, state.commit))
+    response_type = PreVoteResponse if is_pre_vote else VoteResponse
+    is_repeated = state.vote == sender
+    is_undecided = not state.vote and leader is None
+    is_nonbinding = is_pre_vote and request.term > state.term
+    may_vote = is_repeated or is_undecided or is_nonbinding
+    if may_vote and log.is_up_to_date(request.last_index, request.last_term):
+        return response_type(request.term, granted=True, sync_time=sync_time)
+    return response_type(
+        state.term, granted=False, commit=state.commit, commit_term=commit_term(log, state.commit)
+    )
 
 
-def commit_position(log: RaftLog, commit: Index) -> tuple[Index, Term]:
-    """Return the commit index and its term, as sent with vote requests and rejections."""
-    return commit, log.term(commit) or Term(0)
+def commit_term(log: RaftLog, commit: Index) -> Term:
+    """Return the term of the entry at `commit`, or 0 if it is unknown."""
+    return log.term(commit) or Term(0)
 
 
 class VoteTally:
@@ -211,13 +215,10 @@ class VoteTally:
             commit: This member's commit index.
             force: Whether this election is part of a leadership transfer. Ignored for a pre-vote.
         """
+        term_at_commit = commit_term(log, commit)
         if self.is_pre_vote:
-            return PreVoteRequest(
-                self.term, log.last_index, log.last_term, *commit_position(log, commit)
-            )
-        return VoteRequest(
-            self.term, log.last_index, log.last_term, *commit_position(log, commit), force
-        )
+            return PreVoteRequest(self.term, log.last_index, log.last_term, commit, term_at_commit)
+        return VoteRequest(self.term, log.last_index, log.last_term, commit, term_at_commit, force)
 
     def matches(self, response: PreVoteResponse | VoteResponse) -> bool:
         """Return whether `response` belongs to this election."""

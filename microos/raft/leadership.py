@@ -76,9 +76,8 @@ class Leadership:
         size = sum(map(len, data))
         # Waive the size limit when there are no uncommitted entries. Otherwise, an oversized batch
         # could never be appended.
-        if self.uncommitted_bytes and (
-            self.uncommitted_bytes + size > self._settings.uncommitted_bytes_max
-        ):
+        exceeds_limit = self.uncommitted_bytes + size > self._settings.uncommitted_bytes_max
+        if exceeds_limit and self.uncommitted_bytes:
             return ProposalDropped("uncommitted", self._id)
         return self._append(EntryKind.COMMAND, data, now)
 
@@ -147,7 +146,8 @@ class Leadership:
             now: This member's clock, in seconds.
         """
         self._next_heartbeat(now)
-        sent_ms = self.replication.heartbeat_ms = self.age_ms(now)
+        sent_ms = self.age_ms(now)
+        self.replication.heartbeat_ms = sent_ms
         return [
             # Cap the commit index at `match`, beyond which the follower's log may differ from ours.
             (node_id, HeartbeatRequest(self._term, min(progress.match, commit), round, sent_ms))
@@ -161,9 +161,10 @@ class Leadership:
 
     def _next_heartbeat(self, now: float, *, latest: float = math.inf) -> None:
         """Schedule the next heartbeat. A leader without followers wakes up less often."""
-        alone = all(node_id == self._id for node_id in self.replication.progress)
-        wait = self._settings.election_timeout_max / 2 if alone else 0.0
-        wait = max(wait, self._settings.heartbeat_interval)
+        wait = self._settings.heartbeat_interval
+        is_alone = all(node_id == self._id for node_id in self.replication.progress)
+        if is_alone:
+            wait = max(wait, self._settings.election_timeout_max / 2)
         self.heartbeat_deadline = min(latest, now + wait)
 
     def check_quorum(
@@ -206,6 +207,7 @@ class Leadership:
         if not configurations.is_voter(configuration, to):
             return False
         self.transferee = to
+        # The next quorum check aborts the transfer, so give the target a full period.
         self.quorum_deadline = now + self._settings.election_timeout_max / 2
         if self.replication.is_caught_up(to):
             return True
@@ -215,9 +217,8 @@ class Leadership:
     def set_configuration(self, configuration: Configuration, now: float) -> None:
         """Adopt a new configuration from the log."""
         self.replication.set_configuration(configuration, active=True)
-        if self.transferee is not None and not configurations.is_voter(
-            configuration, self.transferee
-        ):
+        transferee = self.transferee
+        if transferee is not None and not configurations.is_voter(configuration, transferee):
             self.transferee = None
         self._next_heartbeat(now, latest=self.heartbeat_deadline)
 

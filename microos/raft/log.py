@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from microos._base.types import Index, Term
 from microos.raft.entry import (
@@ -36,6 +37,12 @@ from microos.raft.entry import (
 
 ENTRY_OVERHEAD = 32
 """Approximate memory overhead per entry in bytes, in addition to its payload."""
+
+
+class _LoggedConfiguration(NamedTuple):
+    since: Index
+    """The index of the entry or snapshot that contains the configuration."""
+    configuration: Configuration
 
 
 class RaftLog:
@@ -56,29 +63,46 @@ class RaftLog:
             mark: The latest snapshot. Entries that conflict with it are discarded.
             configuration: The initial configuration, if there is no snapshot.
         """
-        retained = list(entries)
-        before = (Index(0), Term(0), 0)
-        if mark is not None:
-            position = mark.index - retained[0].index if retained else 0
-            if retained and position == -1:
-                before = (mark.index, mark.term, mark.time)
-            elif 0 <= position < len(retained) and retained[position].term == mark.term:
-                if retained[0].index > 1:
-                    first = retained.pop(0)
-                    before = (first.index, first.term, first.time)
-            else:
-                assert position >= 0, "entries between the snapshot and the log are missing"
-                retained, before = [], (mark.index, mark.term, mark.time)
-
         self.mark = mark
         self.pending: SnapshotMark | None = None
-        self._offset, self._offset_term, self._offset_time = before
-        self._entries: list[RaftEntry] = []
-        self._configurations = [(mark.index, mark.configuration) if mark else (0, configuration)]
-        """(index, configuration) pairs, oldest first. The oldest is always committed."""
-        self._extend(retained)
-        self.stable = self.submitted = self.last_index
         self._pending_submitted = True
+
+        # The position that precedes the first entry in memory.
+        self._offset = Index(0)
+        self._offset_term = Term(0)
+        self._offset_time = 0
+        self._entries: list[RaftEntry] = []
+        self._configurations = [_LoggedConfiguration(Index(0), configuration)]
+        """The configurations in the log, oldest first. The oldest is always committed."""
+
+        if mark is None:
+            self._extend(entries)
+        else:
+            self._recover(list(entries), mark)
+        self.stable = self.last_index
+        self.submitted = self.last_index
+
+    def _recover(self, entries: list[RaftEntry], mark: SnapshotMark) -> None:
+        """Fill the empty log with those of `entries` that are consistent with the snapshot."""
+        self._configurations = [_LoggedConfiguration(mark.index, mark.configuration)]
+        if not entries or entries[0].index == mark.index + 1:
+            self._start_after(mark)
+            self._extend(entries)
+            return
+
+        position = mark.index - entries[0].index
+        assert position >= 0, "entries between the snapshot and the log are missing"
+        contains_mark = position < len(entries) and entries[position].term == mark.term
+        if not contains_mark:
+            # The entries end before the snapshot or conflict with it, so it supersedes them all.
+            self._start_after(mark)
+            return
+
+        if entries[0].index > 1:
+            # An append names the term of the entry that precedes it. We don't know that term for
+            # the oldest entry, so it can only serve as the predecessor of the others.
+            self._start_after(entries.pop(0))
+        self._extend(entries)
 
     # Queries.
 
@@ -123,12 +147,15 @@ class RaftLog:
     @property
     def configuration(self) -> Configuration:
         """The latest configuration, committed or not."""
-        return self._configurations[-1][1]
+        return self._configurations[-1].configuration
 
     def configurations(self, commit: Index) -> list[Configuration]:
         """Return the latest configuration at or before `commit`, followed by all later ones."""
-        committed = sum(index <= commit for index, _ in self._configurations)
-        return [configuration for _, configuration in self._configurations[max(0, committed - 1) :]]
+        first = max(0, self._count_configurations(up_to=commit) - 1)
+        return [logged.configuration for logged in self._configurations[first:]]
+
+    def _count_configurations(self, *, up_to: Index) -> int:
+        return sum(logged.since <= up_to for logged in self._configurations)
 
     def slice(
         self, low: Index, high: Index, *, bytes_max: int = 1 << 62, count_max: int = 1 << 62
@@ -161,13 +188,12 @@ class RaftLog:
         Cost:
             O(entries that fit).
         """
-        first = index + 1
-        while first - 1 > self._offset:
-            bytes_max -= entry_size(self._entries[first - self._offset - 2])
-            if bytes_max < 0:
-                break
-            first -= 1
-        return Index(first)
+        size = 0
+        for candidate in range(index, self._offset, -1):
+            size += entry_size(self._entries[candidate - self.first_index])
+            if size > bytes_max:
+                return Index(candidate + 1)
+        return min(self.first_index, Index(index + 1))
 
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
         """Return the index and term of the last entry up to `index` with a term of at most `term`.
@@ -182,6 +208,7 @@ class RaftLog:
         index = min(index, self.last_index)
         if index < self._offset:
             return index, Term(0)
+        # Count the entries in memory, up to `index`, whose term is low enough.
         count = bisect_right(
             self._entries, term, hi=index - self._offset, key=lambda entry: entry.term
         )
@@ -189,6 +216,7 @@ class RaftLog:
             return Index(self._offset + count), self._entries[count - 1].term
         if self._offset_term <= term:
             return Index(self._offset), self._offset_term
+        # The entry that we are looking for is somewhere in the compacted part of the log.
         return Index(max(0, self._offset - 1)), Term(0)
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
@@ -216,25 +244,28 @@ class RaftLog:
             Index of the first truncated entry, or None if nothing was truncated.
         """
         for position, entry in enumerate(entries):
-            own = self.term(entry.index)
-            if own == entry.term:
-                continue
-            cut = None
-            if own is not None:
+            local_term = self.term(entry.index)
+            if local_term == entry.term:
+                continue  # We already have this entry.
+            truncated_at = None
+            if local_term is not None:
                 assert entry.index > commit, f"entry {entry.index} conflicts with a committed entry"
-                cut = self._truncate(entry.index)
+                self._truncate(entry.index)
+                truncated_at = entry.index
             self._extend(entries[position:])
-            return cut
+            return truncated_at
         return None
 
     def restore(self, mark: SnapshotMark) -> None:
         """Replace the log with a snapshot from the leader that hasn't been stored yet."""
         self._entries.clear()
-        self._configurations = [(mark.index, mark.configuration)]
-        self._offset, self._offset_term, self._offset_time = mark.index, mark.term, mark.time
-        self.mark = self.pending = mark
-        self.stable = self.submitted = mark.index
+        self._configurations = [_LoggedConfiguration(mark.index, mark.configuration)]
+        self._start_after(mark)
+        self.mark = mark
+        self.pending = mark
         self._pending_submitted = False
+        self.stable = mark.index
+        self.submitted = mark.index
 
     def compact(self, mark: SnapshotMark, first: Index) -> bool:
         """Discard the entries before `first`, and return whether there were any.
@@ -245,14 +276,16 @@ class RaftLog:
         if self.mark is not None and mark.index < self.mark.index:
             return False
         self.mark = mark
-        covered = sum(index <= mark.index for index, _ in self._configurations)
+        # Keep the last configuration that the snapshot covers, which is in effect at its index.
+        covered = self._count_configurations(up_to=mark.index)
         del self._configurations[: covered - 1]
         if first <= self.first_index:
             return False
         assert first - 1 <= self.stable
-        before = self._entries[first - self._offset - 2]
-        del self._entries[: first - self._offset - 1]
-        self._offset, self._offset_term, self._offset_time = before.index, before.term, before.time
+        discarded_count = first - self.first_index
+        last_discarded = self._entries[discarded_count - 1]
+        del self._entries[:discarded_count]
+        self._start_after(last_discarded)
         return True
 
     # Storage.
@@ -290,23 +323,31 @@ class RaftLog:
             assert self._entries[0].index == self._offset + 1
             assert self._entries[-1].index == self.last_index
 
+    def _start_after(self, predecessor: RaftEntry | SnapshotMark) -> None:
+        self._offset = predecessor.index
+        self._offset_term = predecessor.term
+        self._offset_time = predecessor.time
+
     def _extend(self, entries: Sequence[RaftEntry]) -> None:
-        term, index = self.last_term, self.last_index
+        term = self.last_term
+        index = self.last_index
         for entry in entries:
             assert entry.index == index + 1, "log indexes must be contiguous"
             assert entry.term >= max(term, 1), "log terms must be non-decreasing"
-            term, index = entry.term, entry.index
-            if entry.kind == EntryKind.CONFIGURATION and index > self._configurations[-1][0]:
-                self._configurations.append((index, decode_configuration(entry.data)))
+            term = entry.term
+            index = entry.index
+            # Recovered entries may overlap the snapshot, whose configuration supersedes theirs.
+            if entry.kind == EntryKind.CONFIGURATION and index > self._configurations[-1].since:
+                configuration = decode_configuration(entry.data)
+                self._configurations.append(_LoggedConfiguration(index, configuration))
         self._entries.extend(entries)
 
-    def _truncate(self, index: Index) -> Index:
+    def _truncate(self, index: Index) -> None:
         del self._entries[index - self._offset - 1 :]
         self.stable = min(self.stable, Index(index - 1))
         self.submitted = min(self.submitted, Index(index - 1))
-        while self._configurations[-1][0] >= index:
+        while self._configurations[-1].since >= index:
             self._configurations.pop()
-        return index
 
 
 def entry_size(entry: RaftEntry) -> int:

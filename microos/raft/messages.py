@@ -220,7 +220,8 @@ def split_commands(data: Sequence[bytes], bytes_max: int) -> Iterator[tuple[byte
         too_large = size + len(command) > bytes_max
         if batch and (too_large or len(batch) == ENTRIES_MAX):
             yield tuple(batch)
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(command)
         size += len(command)
     yield tuple(batch)
@@ -250,25 +251,31 @@ class RaftMessageDecoder(Decoder[Message]):
 
 
 def _check_append(message: AppendRequest) -> None:
-    index, term = message.previous_index, message.previous_term
+    """Raise `RemoteProtocolError` unless the entries could be a section of a leader's log."""
+    index = message.previous_index
+    term = message.previous_term
+    # Only the position before the first entry has index 0, and only it has term 0.
     if (index == 0) != (term == 0):
         raise RemoteProtocolError(
             f"expected index and term to be both 0 or both nonzero, got {index}/{term}"
         )
     for entry in message.entries:
         index = Index(index + 1)
-        if entry.index != index or not max(term, 1) <= entry.term <= message.term:
+        # Terms never decrease along a log, and no entry is newer than the leader that sends it.
+        is_term_possible = max(term, 1) <= entry.term <= message.term
+        if entry.index != index or not is_term_possible:
             raise RemoteProtocolError(
                 f"expected entry {index} with a term in {term}..{message.term}, "
                 f"got entry {entry.index} with term {entry.term}"
             )
+        term = entry.term
+
         # Non-monotonic timestamps are accepted here and clamped when the entry is applied.
         if not 0 <= entry.time <= TIME_MAX or len(entry.data) > limits.COMMAND_MAX:
             raise RemoteProtocolError(
                 f"expected an entry with time 0..{TIME_MAX} and up to {limits.COMMAND_MAX} bytes, "
                 f"got time {entry.time} and {len(entry.data)} bytes"
             )
-        term = entry.term
         if entry.kind == EntryKind.CONFIGURATION:
             _check_configuration(decode_configuration(entry.data))
         elif entry.kind not in (EntryKind.COMMAND, EntryKind.EMPTY):

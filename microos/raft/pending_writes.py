@@ -35,7 +35,9 @@ class InflightBatch(NamedTuple):
     last: Index
     last_term: Term
     snapshot: Index
+    """The index of the snapshot in this batch, or 0 if there is none."""
     since: float
+    """When the batch was submitted."""
 
 
 class PendingWrites:
@@ -54,6 +56,7 @@ class PendingWrites:
         self._number = 0
         self._new_promises: list[tuple[NodeId, Message]] = []
         self._held_messages: deque[tuple[int, NodeId, Message]] = deque()
+        """The number of the batch that each promise waits for, its recipient and the message."""
 
     def promise(self, node_id: NodeId, message: Message) -> None:
         """Queue `message` to be sent once all preceding state changes are durable.
@@ -70,10 +73,13 @@ class PendingWrites:
     def take_batch(self, state: HardState, log: RaftLog, now: float) -> PersistBatch | None:
         """Return the unwritten changes to `log` and `state` as a batch, or None if not needed."""
         entries, snapshot = log.take_batch()
-        voted = (state.term, state.vote) != (self.submitted.term, self.submitted.vote)
-        if not entries and snapshot is None and not voted:
+        # The commit index is left out of this comparison. It can be learned from the leader again,
+        # so it doesn't justify a write of its own.
+        vote_changed = state.term != self.submitted.term or state.vote != self.submitted.vote
+        if not entries and snapshot is None and not vote_changed:
             return None
-        changed = state != self.submitted
+        hard_state = state if state != self.submitted else None
+        snapshot_index = snapshot.index if snapshot is not None else Index(0)
         self.submitted = state
         self._number += 1
         # Each batch records the last log index and the current term. If an earlier batch is
@@ -81,18 +87,13 @@ class PendingWrites:
         # entries as durable (see the ABA race described in etcd-io/raft).
         self.batches.append(
             InflightBatch(
-                self._number,
-                state.term,
-                log.last_index,
-                log.last_term,
-                snapshot.index if snapshot is not None else Index(0),
-                now,
+                self._number, state.term, log.last_index, log.last_term, snapshot_index, now
             )
         )
         return PersistBatch(
             token=PersistToken(self._number, state.term),
             entries=entries,
-            hard_state=state if changed else None,
+            hard_state=hard_state,
             snapshot=snapshot,
         )
 
@@ -107,7 +108,8 @@ class PendingWrites:
         """
         if not self._new_promises:
             return []
-        promises, self._new_promises = self._new_promises, []
+        promises = self._new_promises
+        self._new_promises = []
         if not self.batches:
             assert all(node_id != id for node_id, _ in promises), (
                 "a member's own vote must be part of a write batch"
@@ -129,8 +131,11 @@ class PendingWrites:
     def released(self, token: PersistToken) -> list[tuple[NodeId, Message]]:
         """Remove and return the messages that were waiting for `token`."""
         released: list[tuple[NodeId, Message]] = []
-        while self._held_messages and self._held_messages[0][0] <= token.number:
-            _, node_id, message = self._held_messages.popleft()
+        while self._held_messages:
+            batch_number, node_id, message = self._held_messages[0]
+            if batch_number > token.number:
+                break
+            self._held_messages.popleft()
             released.append((node_id, message))
         return released
 

@@ -63,8 +63,12 @@ class Inflights:
     def free(self, up_to: Index) -> None:
         """Remove the appends whose entries are all at or below index `up_to`."""
         before = self.bytes
-        while self._sent and self._sent[0][0] <= up_to:
-            self.bytes -= self._sent.popleft()[1]
+        while self._sent:
+            last, size = self._sent[0]
+            if last > up_to:
+                break
+            self._sent.popleft()
+            self.bytes -= size
         self.limit.acknowledge(before - self.bytes, before)
 
     def clear(self) -> None:
@@ -84,6 +88,14 @@ class CatchUp:
     """The number of consecutive compactions at which `lag` had grown."""
     silent_checks: int = 0
     """The number of consecutive quorum checks before which the follower didn't respond."""
+
+    def record_lag(self, lag: int) -> None:
+        """Record how many entries the follower lacks at this compaction."""
+        if self.lag is not None and lag > self.lag:
+            self.setbacks += 1
+        else:
+            self.setbacks = 0
+        self.lag = lag
 
 
 class FollowerProgress:
@@ -151,16 +163,18 @@ class FollowerProgress:
             # node ID. Unless `match` is reset, replication to the follower would stall until the
             # next election.
             self.match = Index(0)
-        self._move_next(max(min(rejected, Index(hint + 1)), Index(self.match + 1)))
+        # Go back by at least one entry, or as far as the hint allows, but keep `match < next`.
+        retry_from = min(rejected, hint + 1)
+        self._move_next(Index(max(retry_from, self.match + 1)))
         self.paused = False
         return True
 
     # State transitions.
 
     def start_backtracking(self) -> None:
-        after = (
-            max(self.match, self.snapshot) if self.state is ProgressState.SNAPSHOT else self.match
-        )
+        after = self.match
+        if self.state is ProgressState.SNAPSHOT:
+            after = max(after, self.snapshot)
         self._reset(ProgressState.BACKTRACK)
         self._move_next(Index(after + 1))
 

@@ -51,7 +51,9 @@ class LinearizableRead(NamedTuple):
     context: int
 
 
-class _ReadRound(NamedTuple):
+class ReadRound(NamedTuple):
+    """A round of heartbeats, and the reads that may be served at `commit` once it is confirmed."""
+
     number: int
     commit: Index
     reads: tuple[LinearizableRead, ...]
@@ -64,11 +66,13 @@ class ReadIndexQueue:
         self.round = 0
         """Sequence number of the latest heartbeat round. It isn't reset when the term changes."""
         self._waiting: list[LinearizableRead] = []
-        self._rounds: deque[_ReadRound] = deque()
+        self._rounds: deque[ReadRound] = deque()
         self._reads_in_rounds = 0
         self._echoed: dict[NodeId, int] = {}
+        """The latest round that each member has acknowledged."""
         self._number = nonce
         self._forwarded: dict[int, tuple[int, float]] = {}
+        """The context and time of each outstanding request, by request number, oldest first."""
         self._overdue: dict[int, int] = {}
         """The context of each expired request, by request number."""
 
@@ -93,7 +97,7 @@ class ReadIndexQueue:
         """Start a round for all waiting reads, and return the number to send."""
         assert self._waiting
         self.round += 1
-        self._rounds.append(_ReadRound(self.round, commit, tuple(self._waiting)))
+        self._rounds.append(ReadRound(self.round, commit, tuple(self._waiting)))
         self._reads_in_rounds += len(self._waiting)
         self._waiting.clear()
         return self.round
@@ -103,20 +107,19 @@ class ReadIndexQueue:
         if self._echoed.get(node_id, 0) < number <= self.round:
             self._echoed[node_id] = number
 
-    def confirmed(
-        self, configuration: Configuration
-    ) -> list[tuple[int, Index, tuple[LinearizableRead, ...]]]:
-        """Remove and return the rounds acknowledged by a quorum, as (number, index, reads)."""
+    def confirmed(self, configuration: Configuration) -> list[ReadRound]:
+        """Remove and return the rounds acknowledged by a quorum."""
         if not self._rounds:
             return []
         reached = joint_quorum_index(configuration, self._echoed)
-        done: list[tuple[int, Index, tuple[LinearizableRead, ...]]] = []
+        confirmed: list[ReadRound] = []
         while self._rounds and self._rounds[0].number <= reached:
-            done.append(self._rounds.popleft())
-            self._reads_in_rounds -= len(done[-1][2])
+            round = self._rounds.popleft()
+            self._reads_in_rounds -= len(round.reads)
+            confirmed.append(round)
         if not self._rounds:
             self._echoed.clear()  # Avoid leaking entries for removed members.
-        return done
+        return confirmed
 
     # Follower or learner.
 
@@ -130,13 +133,19 @@ class ReadIndexQueue:
 
     def resolve(self, number: int) -> int | None:
         """Remove the request `number` and return its context, or None if it is unknown."""
-        asked = self._forwarded.pop(number, None)
-        return self._overdue.pop(number, None) if asked is None else asked[0]
+        request = self._forwarded.pop(number, None)
+        if request is None:
+            return self._overdue.pop(number, None)
+        context, _ = request
+        return context
 
     @property
     def oldest(self) -> float | None:
         """When the oldest outstanding request was made, or None if there is none."""
-        return next(iter(self._forwarded.values()))[1] if self._forwarded else None
+        if not self._forwarded:
+            return None
+        _, asked_at = next(iter(self._forwarded.values()))
+        return asked_at
 
     def expire(self, now: float, timeout: float) -> list[int]:
         """Return the contexts of the requests that have become older than `timeout` seconds."""
@@ -156,7 +165,9 @@ class ReadIndexQueue:
 
     def drop(self) -> list[int]:
         """Drop all reads after a role or leader change, and return the contexts of local reads."""
-        reads = [*self._waiting, *(read for round in self._rounds for read in round.reads)]
+        reads = list(self._waiting)
+        for round in self._rounds:
+            reads += round.reads
         contexts = [read.context for read in reads if read.requester is None]
         contexts.extend(context for context, _ in self._forwarded.values())
         self._waiting.clear()

@@ -75,6 +75,7 @@ class LogReplication:
         self._settings = settings
         self._emit = emit
         self._scheduled: dict[NodeId, bool] = {}
+        """The followers to send to in this turn, and whether each needs even an empty append."""
         self._removed: tuple[NodeId, ...] = ()
         """Followers whose removal was already committed when `forget_removed` last ran."""
         self.progress: dict[NodeId, FollowerProgress] = {}
@@ -92,19 +93,24 @@ class LogReplication:
         Args:
             active: Whether new members count as active until the next quorum check.
         """
-        is_first = not self.progress
+        is_initial = not self.progress
         delay_max = QUEUEING_RATIO * self._settings.election_timeout_max
         for node_id in configuration.members():
-            if node_id not in self.progress:
-                limit = TransferWindow(INFLIGHT_BYTES_MAX, delay_max)
-                progress = self.progress[node_id] = FollowerProgress(
-                    Index(self._log.last_index + 1 if is_first else max(self._log.last_index, 1)),
-                    window=Inflights(self._settings.inflight_max, limit),
-                    active=active,
-                )
-                if not is_first:  # It may be a promoted observer.
-                    progress.catch_up = CatchUp(is_fetching=True)
-                self.schedule(node_id, empty=True)
+            if node_id in self.progress:
+                continue
+            limit = TransferWindow(INFLIGHT_BYTES_MAX, delay_max)
+            window = Inflights(self._settings.inflight_max, limit)
+            if is_initial:
+                # A new leader assumes that its followers have its whole log, until they reject it.
+                next_index = Index(self._log.last_index + 1)
+                progress = FollowerProgress(next_index, window=window, active=active)
+            else:
+                next_index = Index(max(self._log.last_index, 1))
+                progress = FollowerProgress(next_index, window=window, active=active)
+                # The member may be a promoted observer, which first fetches a snapshot by itself.
+                progress.catch_up = CatchUp(is_fetching=True)
+            self.progress[node_id] = progress
+            self.schedule(node_id, empty=True)
 
     def forget_removed(self, configuration: Configuration) -> None:
         """Stop replicating to followers that were already removed as of the previous call.
@@ -156,31 +162,41 @@ class LogReplication:
     def _next_message(
         self, node_id: NodeId, commit: Index, *, empty: bool
     ) -> AppendRequest | InstallSnapshot | None:
+        """Return the next message for a follower and record it as sent, or None if there is none.
+
+        Args:
+            empty: Whether to return an append even if it carries no entries.
+        """
         progress = self.progress[node_id]
-        if progress.is_paused or (not empty and progress.next > self._log.last_index):
+        if progress.is_paused:
+            return None
+        lacks_entries = progress.next <= self._log.last_index
+        if not lacks_entries and not empty:
             return None
         previous = Index(progress.next - 1)
         previous_term = self._log.term(previous)
-        if previous_term is None:
+        if previous_term is None:  # The entries that the follower needs have been compacted.
             return self._snapshot_message(node_id, progress)
 
         entries: tuple[RaftEntry, ...] = ()
-        if progress.next <= self._log.last_index and not progress.window.full:
+        if lacks_entries and not progress.window.full:
             entries = self._log.slice(
                 progress.next,
                 self._log.last_index,
                 bytes_max=min(APPEND_BYTES_MAX, progress.window.limit.size // 2),
                 count_max=self._settings.append_entries_max,
             )
-        if not entries and not empty:
+        elif not empty:
             return None
-        if not entries and progress.state is ProgressState.BACKTRACK:
+        elif progress.state is ProgressState.BACKTRACK:
             # Omit the commit index. Backtracking requires a response, and followers don't respond
             # to a request that only advances the commit index.
             commit = Index(0)
+
+        last = Index(previous + len(entries))
         size = sum(map(entry_size, entries))
         progress.backtracked_ms = self.heartbeat_ms
-        progress.sent(Index(previous + len(entries)), len(entries), size, commit)
+        progress.sent(last, len(entries), size, commit)
         return AppendRequest(self._term, previous, previous_term, commit, entries)
 
     def _snapshot_message(
@@ -208,23 +224,27 @@ class LogReplication:
         # Ignore an acknowledgement for an index beyond the end of the leader's log.
         if response.index > self._log.last_index:
             return False
-        # An accepted append moves the follower to the `REPLICATE` state even if `match` doesn't
-        # advance.
-        is_new = progress.acknowledge(response.index)
-        if not is_new and not (
-            progress.state is ProgressState.BACKTRACK and response.index == progress.match
-        ):
+
+        # A response that doesn't advance `match` is stale, unless we are backtracking. Then it
+        # still shows where the logs match, which is all that we were waiting to learn.
+        has_advanced = progress.acknowledge(response.index)
+        is_backtracking = progress.state is ProgressState.BACKTRACK
+        ends_backtracking = is_backtracking and response.index == progress.match
+        if not has_advanced and not ends_backtracking:
             return False
+
         if progress.state is ProgressState.REPLICATE:
             progress.window.free(response.index)
             progress.paused = False
-        elif (
-            progress.state is ProgressState.BACKTRACK or progress.match + 1 >= self._log.first_index
-        ):
+        elif is_backtracking:
             progress.become_replicate()
-        empty = progress.can_bump_commit(commit)
-        if empty or progress.next <= self._log.last_index:
-            self.schedule(node_id, empty=empty)
+        elif progress.match + 1 >= self._log.first_index:
+            # We were sending a snapshot, and the log now holds all that the follower still lacks.
+            progress.become_replicate()
+
+        lacks_commit = progress.can_bump_commit(commit)
+        if lacks_commit or progress.next <= self._log.last_index:
+            self.schedule(node_id, empty=lacks_commit)
         return True
 
     def _rejected(
@@ -233,9 +253,9 @@ class LogReplication:
         hint = response.hint_index
         if response.hint_term:
             hint, _ = self._log.find_conflict_by_term(hint, response.hint_term)
-        replicated = progress.state is ProgressState.REPLICATE
+        was_replicating = progress.state is ProgressState.REPLICATE
         if progress.reject(response.index, hint):
-            if replicated:
+            if was_replicating:
                 self._emit(BacktrackingStarted(node_id, progress.next))
             self.schedule(node_id, empty=True)
 
@@ -280,24 +300,34 @@ class LogReplication:
             last: The index of the new snapshot.
             first: The first entry that is kept in any case.
         """
-        retained, oldest = first, None
+        retained = first
+        # Finding this limit scans the log, so we put it off until a follower needs it.
+        oldest_affordable: Index | None = None
         for node_id, progress in self.progress.items():
-            catch_up, needed = progress.catch_up, progress.needed
+            catch_up = progress.catch_up
             if catch_up is None:
                 continue
+            needed = progress.needed
             is_replaying = progress.state is ProgressState.REPLICATE
             if needed >= first:
-                progress.catch_up = None if is_replaying else catch_up
+                # It needs nothing extra this time, but it only counts as caught up once it is
+                # receiving entries. A snapshot may still be in transit at the next compaction.
+                if is_replaying:
+                    progress.catch_up = None
                 continue
-            oldest = oldest or self._log.first_within(last, self._settings.catch_up_bytes)
+
+            if oldest_affordable is None:
+                oldest_affordable = self._log.first_within(last, self._settings.catch_up_bytes)
+            is_over_budget = needed < oldest_affordable
             lag = last + 1 - needed
             if is_replaying:
-                has_grown = catch_up.lag is not None and lag > catch_up.lag
-                catch_up.lag, catch_up.setbacks = lag, catch_up.setbacks + 1 if has_grown else 0
-            if catch_up.setbacks == SETBACKS_MAX or self._log.first_index <= needed < oldest:
+                catch_up.record_lag(lag)
+            loses_entries_now = is_over_budget and needed >= self._log.first_index
+            if catch_up.setbacks == SETBACKS_MAX or loses_entries_now:
                 self._emit(FollowerTooSlow(node_id, lag))
-            if needed < oldest:
-                progress.catch_up = None
+
+            if is_over_budget:
+                progress.catch_up = None  # The follower will have to start over from a snapshot.
             else:
                 retained = min(retained, needed)
         return retained
@@ -322,16 +352,26 @@ class LogReplication:
             node_id: node_id == self._id or self.progress[node_id].active
             for node_id in voters(configuration)
         }
-        checks_max = 2 * self._settings.dead_after / self._settings.election_timeout_max
         for progress in self.progress.values():
-            catch_up = progress.catch_up
-            # If a new follower dies before its first response, the autopilot removes it.
-            if catch_up is not None and (progress.match or not catch_up.is_fetching):
-                catch_up.silent_checks = 0 if progress.active else catch_up.silent_checks + 1
-                if catch_up.silent_checks > checks_max:
-                    progress.catch_up = None
+            self._expire_catch_up(progress)
             progress.active = False
         return joint_vote_result(configuration, votes) is VoteResult.WON
+
+    def _expire_catch_up(self, progress: FollowerProgress) -> None:
+        """Stop retaining the log for a follower that has been silent for `dead_after` seconds."""
+        catch_up = progress.catch_up
+        if catch_up is None:
+            return
+        if catch_up.is_fetching and not progress.match:
+            return  # If a new follower dies before its first response, the autopilot removes it.
+        if progress.active:
+            catch_up.silent_checks = 0
+        else:
+            catch_up.silent_checks += 1
+        # There are two quorum checks per election timeout.
+        checks_max = 2 * self._settings.dead_after / self._settings.election_timeout_max
+        if catch_up.silent_checks > checks_max:
+            progress.catch_up = None
 
     def is_caught_up(self, node_id: NodeId) -> bool:
         progress = self.progress.get(node_id)
@@ -340,11 +380,12 @@ class LogReplication:
     def best_successor(self, configuration: Configuration) -> NodeId | None:
         """Return the active voter with the longest log, if any, breaking ties by node ID."""
         successors = [
-            (-self.progress[node_id].match, node_id)
+            node_id
             for node_id in voters(configuration)
             if node_id != self._id and self.progress[node_id].active
         ]
-        return min(successors)[1] if successors else None
+        # The voters are sorted, and `max` returns the first of several equals.
+        return max(successors, key=lambda node_id: self.progress[node_id].match, default=None)
 
     def check(self, configuration: Configuration) -> None:
         assert {*configuration.members()} <= {*self.progress}
@@ -376,10 +417,11 @@ def handle_append(
         # the consistency check can be skipped.
         return AppendResponse(append.term, commit), None
     if log.term(append.previous_index) == append.previous_term:
-        cut = log.merge(append.entries, commit)
-        return AppendResponse(append.term, Index(append.previous_index + len(append.entries))), cut
-    hint, term = log.find_conflict_by_term(append.previous_index, append.previous_term)
-    rejected = AppendResponse(
-        append.term, append.previous_index, reject=True, hint_index=hint, hint_term=term
+        truncated_at = log.merge(append.entries, commit)
+        last = Index(append.previous_index + len(append.entries))
+        return AppendResponse(append.term, last), truncated_at
+    hint, hint_term = log.find_conflict_by_term(append.previous_index, append.previous_term)
+    rejection = AppendResponse(
+        append.term, append.previous_index, reject=True, hint_index=hint, hint_term=hint_term
     )
-    return rejected, None
+    return rejection, None

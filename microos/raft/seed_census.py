@@ -75,35 +75,86 @@ class SeedCensus:
 
     def update(self, survey: SeedSurvey) -> None:
         """Recompute `view`, `audience`, `acceptors` and `problem`."""
-        entries, expected, live = self._seeds.entries, self._seeds.expected, survey.live
-        doubtful = [] if expected else [entry for entry in entries if _is_doubtful(entry, survey)]
-        own = {entry: () if entry in doubtful else _nodes_at(entry, survey) for entry in entries}
-        self.view = SeedView(self._seeds, tuple(own.values()))
+        entries = self._seeds.entries
+        doubtful: list[str] = []
+        if not self._seeds.expected:
+            doubtful = [entry for entry in entries if _is_doubtful(entry, survey)]
+        nominated = {entry: _nodes_at(entry, survey) for entry in entries}
+        for entry in doubtful:
+            nominated[entry] = ()
+        self.view = SeedView(self._seeds, tuple(nominated.values()))
+
+        reached = self._combine_views(survey.live)
+        seed_nodes = set[NodeId]().union(*reached)
+        audience = set(seed_nodes)
+        for entry in doubtful:
+            audience.update(_nodes_at(entry, survey))
+        self.audience = sorted(audience)
+
+        if self._seeds.expected:
+            quorum, self.problem = self._quorum_by_expectation(len(seed_nodes), survey)
+        else:
+            filled = sum(1 for nodes in reached if nodes)
+            quorum, self.problem = self._quorum_by_entries(
+                len(seed_nodes), filled, nominated, doubtful, survey.live
+            )
+        by_address = sorted(seed_nodes, key=lambda node_id: survey.live[node_id])
+        self.acceptors = AcceptorSet(tuple(by_address), quorum)
+
+    def _combine_views(self, live: Mapping[NodeId, Address]) -> list[set[NodeId]]:
+        """Return the live nodes that each entry reaches, according to us or any live peer."""
         self._views = {sender: view for sender, view in self._views.items() if sender in live}
         views = [self.view, *self._views.values()]
-        reached = [
-            live.keys() & {node_id for view in views for node_id in view.nodes[position]}
-            for position in range(len(entries))
-        ]
-        nodes = tuple(sorted(set[NodeId]().union(*reached), key=live.__getitem__))
-        self.audience = sorted(set(nodes).union(*(_nodes_at(each, survey) for each in doubtful)))
-        if expected:
-            listed = self._listed(survey)
-            quorum = max(expected, len(nodes), listed // 2 + 1)
-            self.acceptors = AcceptorSet(nodes, quorum)
-            self.problem = _surplus(listed) * (expected <= len(nodes) < quorum)
-            return
-        quorum = majority = len(entries) // 2 + 1
-        filled = sum(map(bool, reached))
-        is_tie = 2 * len(nodes) == len(entries) and filled > len(nodes)
+        reached = []
+        for position in range(len(self._seeds.entries)):
+            nodes: set[NodeId] = set()
+            for view in views:
+                nodes.update(view.nodes[position])
+            reached.append(live.keys() & nodes)
+        return reached
+
+    def _quorum_by_expectation(self, node_count: int, survey: SeedSurvey) -> tuple[int, str]:
+        """Return the quorum size and the `problem` if `bootstrap_expect` is set."""
+        expected = self._seeds.expected
+        listed = self._listed(survey)
+        quorum = max(expected, node_count, listed // 2 + 1)
+        if expected <= node_count < quorum:
+            return quorum, _surplus(listed)
+        return quorum, ""
+
+    def _quorum_by_entries(
+        self,
+        node_count: int,
+        filled: int,
+        nominated: Mapping[str, Collection[NodeId]],
+        doubtful: Sequence[str],
+        live: Mapping[NodeId, Address],
+    ) -> tuple[int, str]:
+        """Return the quorum size and the `problem` if each entry should stand for one node.
+
+        Args:
+            node_count: The number of live seed nodes.
+            filled: The number of entries that reach at least one of them.
+            nominated: The nodes that each entry reaches from this node.
+            doubtful: The entries that nominate nobody, because they may stand for a second node.
+            live: The advertised address of every live node.
+        """
+        entry_count = len(self._seeds.entries)
+        majority = entry_count // 2 + 1
+        quorum = majority
+        # Exactly half can suffice if some entries are duplicates; see the module docstring.
+        has_duplicates = filled > node_count
+        is_tie = 2 * node_count == entry_count and has_duplicates
         if is_tie and self._has_literals(live):
-            quorum = len(nodes)
-        self.problem = _ambiguity(own, len(nodes))
-        if self.problem or filled < majority:
-            quorum = max(quorum, len(nodes) + 1)
-        self.acceptors = AcceptorSet(nodes, quorum)
-        if len(nodes) < quorum and not self.problem:
-            self.problem = _shortfall(doubtful, is_filled=0 < filled == len(entries))
+            quorum = node_count
+
+        problem = _ambiguity(nominated, node_count)
+        if problem or filled < majority:
+            # We can't rule out a second cluster, so ask for more nodes than there are.
+            quorum = max(quorum, node_count + 1)
+        if node_count < quorum and not problem:
+            problem = _shortfall(doubtful, is_filled=0 < filled == entry_count)
+        return quorum, problem
 
     def _has_literals(self, live: Mapping[NodeId, Address]) -> bool:
         """Return whether some entries are IP addresses, and live nodes advertise all of them."""
@@ -142,8 +193,9 @@ def _is_ipv6(address: Address) -> bool:
 
 def _ambiguity(reached: Mapping[str, Collection[NodeId]], count: int) -> str:
     """Explain why there are more seed nodes than entries, or return an empty string."""
-    if shared := [entry for entry, nodes in reached.items() if len(nodes) > 1]:
-        return f"seeds: {shared[0]} reaches several nodes; give each node its own name, {_REMEDY}"
+    for entry, nodes in reached.items():
+        if len(nodes) > 1:
+            return f"seeds: {entry} reaches several nodes; give each node its own name, {_REMEDY}"
     if count > len(reached):
         return (
             f"seeds: the {len(reached)} seeds reach {count} nodes, because the nodes resolve them "

@@ -179,25 +179,33 @@ class _SessionState(msgspec.Struct):
     def acknowledge(self, command: LogCommand) -> None:
         """Discard the results that a command acknowledges."""
         if self.stragglers or command.stragglers:
-            # Commands can overtake each other, so a sequence number is only still awaited if both
-            # this command and all of those before it say so.
-            listed = frozenset(command.stragglers)
-            acknowledged = max(self.acknowledged, command.acknowledged)
-            self.stragglers = frozenset(
-                each
-                for each in sorted(self.stragglers | listed)
-                if each <= acknowledged
-                and self.is_awaited(each)
-                and (each > command.acknowledged or each in listed)
-            )
-            self.acknowledged = acknowledged
+            self._merge_stragglers(command)
         elif command.acknowledged > self.acknowledged:
             self.acknowledged = command.acknowledged
         else:
             return
-        for sequence in [each for each in self.results if each <= self.acknowledged]:
+        covered = [sequence for sequence in self.results if sequence <= self.acknowledged]
+        for sequence in covered:
             if sequence not in self.stragglers:
                 del self.results[sequence]
+
+    def _merge_stragglers(self, command: LogCommand) -> None:
+        """Combine a command's acknowledgement with those of the commands before it.
+
+        Commands can overtake each other, so a sequence number is only still awaited if both this
+        command and all of those before it say so. Otherwise, a late command could revive a number
+        whose result we have discarded, and a duplicate with that number would be applied again.
+        """
+        listed = frozenset(command.stragglers)
+        acknowledged = max(self.acknowledged, command.acknowledged)
+        stragglers = []
+        for sequence in sorted(self.stragglers | listed):
+            awaited_so_far = self.is_awaited(sequence)
+            awaited_by_command = sequence > command.acknowledged or sequence in listed
+            if sequence <= acknowledged and awaited_so_far and awaited_by_command:
+                stragglers.append(sequence)
+        self.stragglers = frozenset(stragglers)
+        self.acknowledged = acknowledged
 
 
 class SessionSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -238,9 +246,9 @@ class SessionTable:
                 f"command {command.sequence} arrived after its session had discarded the results "
                 f"up to {record.acknowledged}, so it may or may not have been applied before",
             )
-        results = record.results.get(command.sequence)
-        if results is not None:
-            return results
+        cached = record.results.get(command.sequence)
+        if cached is not None:
+            return cached
         if len(record.results) >= limits.SESSION_WINDOW:
             # Use `UncertainError` rather than `OverloadedError`, because a duplicate of this
             # command may still be applied.
@@ -283,24 +291,30 @@ class SessionTable:
         self, command: OpenSession, stamp: CommandStamp
     ) -> tuple[SystemResult, tuple[object, ...]]:
         """Open a session, and end the sessions left behind by the node's earlier processes."""
-        if not (0.0 < command.ttl <= limits.SESSION_TTL_MAX and command.node_id and command.boot):
-            return CommandRejected(
+        is_ttl_valid = 0.0 < command.ttl <= limits.SESSION_TTL_MAX
+        if not is_ttl_valid or not command.node_id or not command.boot:
+            rejection = CommandRejected(
                 "RejectedError",
                 "bad_request",
                 f"expected a node ID, a boot ID and a TTL of at most {limits.SESSION_TTL_MAX:g} s; "
                 f"got a TTL of {command.ttl:g} s",
-            ), ()
-        ended = [
-            self._end(session)
-            for session in command.ended
-            if session in self._infos and self._infos[session].node_id == command.node_id
-        ]
+            )
+            return rejection, ()
+
+        # End the old sessions before checking the limit, so that a restart can reuse their places.
+        ended = []
+        for old_session in command.ended:
+            old_info = self._infos.get(old_session)
+            if old_info is not None and old_info.node_id == command.node_id:
+                ended.append(self._end(old_session))
         if len(self._sessions) >= limits.SESSIONS_MAX:
-            return CommandRejected(
+            rejection = CommandRejected(
                 "OverloadedError",
                 "queue_full",
                 f"the limit of {limits.SESSIONS_MAX} sessions has been reached; try again later",
-            ), tuple(ended)
+            )
+            return rejection, tuple(ended)
+
         session = SessionId(pack_position(stamp.epoch, stamp.index))
         info = SessionInfo(
             command.ttl, command.node_id, command.boot, is_detached=command.is_detached
@@ -311,14 +325,15 @@ class SessionTable:
 
     def end(self, sessions: tuple[SessionId, ...]) -> tuple[SystemResult, tuple[object, ...]]:
         """End the given sessions, ignoring any that have already ended."""
-        known = sorted({session for session in sessions if session in self._sessions})
-        return EndSessionsResult(tuple(known)), tuple(self._end(session) for session in known)
+        existing = sorted({session for session in sessions if session in self._sessions})
+        events = tuple(self._end(session) for session in existing)
+        return EndSessionsResult(tuple(existing)), events
 
     def checkpoint(self, command: CheckpointSession) -> tuple[SystemResult, tuple[object, ...]]:
         """Set or clear a session's remaining TTL."""
         info = self._infos.get(command.session)
         if info is None:
-            return CheckpointResult(False), ()
+            return CheckpointResult(known=False), ()
         remaining = command.remaining
         if remaining is not None and not (isfinite(remaining) and 0 <= remaining <= info.ttl):
             return CommandRejected(
@@ -326,7 +341,7 @@ class SessionTable:
             ), ()
         info = msgspec.structs.replace(info, checkpoint=remaining)
         self._infos[command.session] = info
-        return CheckpointResult(True), (SessionChanged(command.session),)
+        return CheckpointResult(known=True), (SessionChanged(command.session),)
 
     def _end(self, session: SessionId) -> SessionEnded:
         del self._sessions[session], self._infos[session]
