@@ -5,6 +5,7 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.errors import LimitError, RejectedError
@@ -29,12 +30,14 @@ from microos.gossip.messages import (
     PingReq,
     PushPull,
     Record,
+    RecordPart,
     SuspectUpdate,
     UserState,
     decode_datagram,
 )
 from microos.gossip.outbox import GossipEffects
 from microos.gossip.reconnect import JoinOutcome
+from microos.gossip.records import record_hash
 from microos.settings import GossipSettings
 
 ME = LocalMember(NodeId("me"), BootId(1), "me", Address("10.0.0.1", 1), {})
@@ -604,6 +607,25 @@ def test_oversized_record_or_user_state_raises_limit_error() -> None:
         node.set_state(1, b"x" * 201, 0.0)
     with pytest.raises(LimitError):
         node.set_state(64, b"", 0.0)
+
+
+def test_fetched_record_replaces_the_previous_one_only_if_its_hash_matches() -> None:
+    node = core()
+    old = replace(alive("a"), record_hash=record_hash(b"old"), record_size=3, inline_record=b"old")
+    new = replace(alive("a", 11), record_hash=record_hash(b"new"), record_size=3)
+    node.receive(old, sender("a"), 0.0)
+    node.receive(new, sender("a"), 0.0)
+    run(node, 0.1)
+
+    node.receive(
+        RecordPart(new.node_id, new.record_hash, 0, 3, b"bad"), sender("a", link=True), 0.1
+    )
+    assert state(node, "a").record == b"old"
+
+    node.receive(
+        RecordPart(new.node_id, new.record_hash, 0, 3, b"new"), sender("a", link=True), 0.1
+    )
+    assert state(node, "a").record == b"new"
 
 
 def test_members_are_the_same_object_until_something_changes() -> None:

@@ -47,3 +47,17 @@ def test_quorums_overlap_whatever_dns_and_peers_say(seed: int) -> None:
         assert all(a & b for a, b in combinations(quorums, 2)), (seeds, quorums)
         found += len(quorums)
     assert found > 100
+
+
+def test_a_name_with_a_silent_address_beside_a_working_one_nominates_nobody() -> None:
+    node_id = NodeId("n1")
+    working = Address("10.0.0.1", 1)
+    silent = Address("10.0.0.2", 1)
+    census = SeedCensus(SeedList(("name:1",)))
+
+    census.update(
+        SeedSurvey({"name:1": [working, silent]}, {working: node_id}, {node_id: working}, [silent])
+    )
+
+    assert census.acceptors.nodes == ()
+    assert "some addresses of name:1 don't respond" in census.problem
