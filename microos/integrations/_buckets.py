@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from microos._security.access import RESERVED_PREFIXES
 from microos.integrations._frameworks import process_node
-from microos.kv._bucket import require_bucket_name
+from microos.kv._arguments import require_bucket_name
 
 _T = TypeVar("_T")
 

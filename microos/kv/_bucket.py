@@ -18,7 +18,7 @@ Raft log, and `EngineBucket` on an external server such as Redis.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from math import inf
@@ -27,7 +27,7 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_str
+from microos._base.arguments import require_seconds
 from microos._base.codec import type_name
 from microos._base.types import Version
 from microos._execution.handle import (
@@ -41,8 +41,16 @@ from microos._execution.handle import (
 )
 from microos._security.access import RESERVED_PREFIXES, Authorizer
 from microos._values import Codec, InvalidValueError, storage_codec_of
-from microos.errors import LimitError, MicroosError, RejectedError, UncertainError
-from microos.kv._iterators import KeyWatch, Scan
+from microos.errors import LimitError, MicroosError, RejectedError
+from microos.kv._arguments import (
+    condition_of,
+    encode_key,
+    require_bucket_name,
+    validate_ttl,
+    validate_version,
+)
+from microos.kv._bulk import BulkWrite, raise_bulk_failure, values_of
+from microos.kv._iterators import BucketScanner, KeyWatch, Scan
 from microos.ring.entry import (
     NO_VERSION,
     expiry_of,
@@ -63,14 +71,8 @@ ConsistencyLevel = Literal["one", "quorum"]
 
 CONSISTENCY_LEVELS = ("one", "quorum")
 
-BulkWrite = tuple[bytes, bytes | None]
-"""A key and its encoded value, or None to delete the key."""
-
 TIMEOUT_MAX = 1e9
 """Timeouts are clamped to this many seconds so that they fit into message fields."""
-
-VERSION_LIMIT = 1 << 127
-"""Bounds all versions, even if a faulty node advances the clock (`ring/version_clock.py`)."""
 
 
 class Item(msgspec.Struct, Generic[T], frozen=True):
@@ -106,14 +108,6 @@ class _KeyAbsentError(Exception):
     """Aborts an update because the key doesn't exist."""
 
 
-class _Scanned(NamedTuple):
-    """An entry that a scan has read, but not yet yielded."""
-
-    name: bytes
-    entry: bytes
-    read_at: float
-
-
 class Bucket(Handle, Generic[T]):
     """A namespace of keys in the key-value store, whose values all have type `T`.
 
@@ -144,7 +138,7 @@ class Bucket(Handle, Generic[T]):
         require_bucket_name(name)
         self.name: str = name
         """The bucket's name."""
-        self._ttl = _validate_ttl(ttl)
+        self._ttl = validate_ttl(ttl)
         self._consistency = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
         self._codec: Codec[T] = storage_codec_of(type, f"bucket {name!r}")
@@ -172,7 +166,7 @@ class Bucket(Handle, Generic[T]):
         """
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
-        entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
+        entry = await in_node(self._read(encode_key(key), consistency_one, wait))
         if entry is None or is_tombstone(entry):
             return None
         return self._decode_value(key, value_of(entry))
@@ -200,7 +194,7 @@ class Bucket(Handle, Generic[T]):
         """
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
-        entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
+        entry = await in_node(self._read(encode_key(key), consistency_one, wait))
         return self._item(key, entry)
 
     @in_caller
@@ -223,7 +217,7 @@ class Bucket(Handle, Generic[T]):
         """
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
-        entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
+        entry = await in_node(self._read(encode_key(key), consistency_one, wait))
         return entry is not None and not is_tombstone(entry)
 
     @in_caller
@@ -258,11 +252,11 @@ class Bucket(Handle, Generic[T]):
         """
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected a list of keys, got {keys!r}; use get() for a single key")
-        names = {key: _encode_key(key) for key in keys}
+        names = {key: encode_key(key) for key in keys}
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
-        found = await self._read_values(names, consistency_one, wait)
-        return {key: self._decode_value(key, data) for key, data in found}
+        encoded_values = await self._read_values(names, consistency_one, wait)
+        return {key: self._decode_value(key, data) for key, data in encoded_values}
 
     @in_caller
     async def _read_values(
@@ -299,40 +293,19 @@ class Bucket(Handle, Generic[T]):
                 to starting at the beginning.
             timeout: Seconds to wait for each batch of keys. Defaults to the `kv.timeout` setting.
         """
-        as_strings, wait = isinstance(prefix, str), self._resolve_timeout(timeout)
-        start = _encode_key(prefix) if prefix else b""
-
-        page = ScanPage([], False)
-
-        async def read_page(last: bytes) -> tuple[list[tuple[Any, _Scanned]], bytes, bool]:
-            nonlocal page
-            if not page.names:
-                page = await self._scan_page(start, last, wait)
-            # An external server returns all keys in a single page, so read the values in batches to
-            # bound memory usage.
-            names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
-            keys: Any = [self._decode_key(name) for name in names] if as_strings else names
-            read_at = self._now()
-            entries = await self._read_all(names, self._is_consistency_one(None), wait)
-            found = [
-                (key, _Scanned(name, entry, read_at))
-                for key, name, entry in zip(keys, names, entries, strict=True)
-                if entry is not None and not is_tombstone(entry)
-            ]
-            page = ScanPage(rest, page.is_last)
-            return found, names[-1] if names else last, page.is_last and not rest
-
-        first = b"" if after is None else _encode_key(after)
-        refresh = partial(self._unexpired_value, wait=wait)
-        return Scan(read_page, first, self._decode_value, refresh=refresh)
-
-    async def _unexpired_value(self, scanned: _Scanned, *, wait: float) -> bytes | None:
-        """Return a scanned value, rereading it if its TTL has passed since its page was read."""
-        ttl_ms = expiry_of(scanned.entry)
-        if not ttl_ms or self._now() < scanned.read_at + ttl_ms / 1000.0:
-            return value_of(scanned.entry)
-        (entry,) = await self._read_all([scanned.name], self._is_consistency_one(None), wait)
-        return None if entry is None or is_tombstone(entry) else value_of(entry)
+        wait = self._resolve_timeout(timeout)
+        encoded_prefix = encode_key(prefix) if prefix else b""
+        encoded_after = b"" if after is None else encode_key(after)
+        consistency_one = self._is_consistency_one(None)
+        scanner = BucketScanner(
+            list_page=lambda last_key: self._scan_page(encoded_prefix, last_key, wait),
+            read_entries=lambda keys: self._read_all(keys, consistency_one, wait),
+            now=self._now,
+            decode_key=self._decode_key if isinstance(prefix, str) else None,
+        )
+        return Scan(
+            scanner.read_page, encoded_after, self._decode_value, refresh=scanner.unexpired_value
+        )
 
     @overload
     async def list_keys(self, prefix: str = "", *, timeout: float | None = None) -> list[str]: ...
@@ -354,15 +327,18 @@ class Bucket(Handle, Generic[T]):
             NoQuorumError: If too few replicas responded in time.
             RejectedError: If the prefix is a string, but a key isn't valid UTF-8.
         """
-        start = _encode_key(prefix) if prefix else b""
+        encoded_prefix = encode_key(prefix) if prefix else b""
         wait = self._resolve_timeout(timeout)
-        names: list[bytes] = []
+        keys: list[bytes] = []
         while True:
-            page = await in_node(self._scan_page(start, names[-1] if names else b"", wait))
-            names += page.names
+            after = keys[-1] if keys else b""
+            page = await in_node(self._scan_page(encoded_prefix, after, wait))
+            keys += page.names
             if page.is_last:
                 break
-        return [self._decode_key(name) for name in names] if isinstance(prefix, str) else names
+        if isinstance(prefix, str):
+            return [self._decode_key(key) for key in keys]
+        return keys
 
     def _decode_key(self, key: bytes) -> str:
         try:
@@ -384,9 +360,9 @@ class Bucket(Handle, Generic[T]):
         Args:
             key: The key, as a string or bytes.
         """
-        data = _encode_key(key)
-        read = partial(self._read, data, False, self._timeout)
-        wait_for_newer = partial(self._wait_for_newer, data)
+        encoded_key = encode_key(key)
+        read = partial(self._read, encoded_key, consistency_one=False, wait=self._timeout)
+        wait_for_newer = partial(self._wait_for_newer, encoded_key)
         return KeyWatch(read, wait_for_newer, self._sleep, partial(self._item, key))
 
     def _item(self, key: str | bytes, entry: bytes | None) -> Item[T] | None:
@@ -477,8 +453,8 @@ class Bucket(Handle, Generic[T]):
             microos.errors.ConflictError: the key already exists...
         """
         data = self._encode_value(key, value)
-        ttl_ms = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
-        condition = _condition(if_absent, if_version)
+        ttl_ms = ttl_to_ms(validate_ttl(ttl) or self._ttl)
+        condition = condition_of(if_absent, if_version)
         return await self._put(key, data, ttl_ms, condition, version, consistency, timeout)
 
     @in_caller
@@ -513,9 +489,9 @@ class Bucket(Handle, Generic[T]):
             TypeError: If a value doesn't match the bucket's type. Nothing was written.
         """
         entries = {
-            key: (_encode_key(key), self._encode_value(key, value)) for key, value in values.items()
+            key: (encode_key(key), self._encode_value(key, value)) for key, value in values.items()
         }
-        ttl_ms = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
+        ttl_ms = ttl_to_ms(validate_ttl(ttl) or self._ttl)
         return await self._write_many(entries, ttl_ms, consistency, timeout)
 
     @in_caller
@@ -538,26 +514,9 @@ class Bucket(Handle, Generic[T]):
                 failed[key] = result
             else:
                 written[key] = result
-        if not failed:
-            return written
-        # Report an out-of-space error in preference to others, because retrying can't fix it.
-        first, error = min(failed.items(), key=lambda each: not isinstance(each[1], LimitError))
-        is_certain = not any(isinstance(each, UncertainError) for each in failed.values())
-        verb = "deleted" if bulk_operation_of(writes) == "delete_many" else "written"
-        if is_certain and isinstance(error, LimitError):
-            raise LimitError(
-                f"bucket {self.name!r}: {len(failed)} of {len(entries)} values were not {verb}, "
-                f"starting at key {first!r}: {error}",
-                reason=error.reason,
-                keys=tuple(failed),
-            ) from error
-        if is_certain and not written:
-            raise error
-        raise UncertainError(
-            f"bucket {self.name!r}: {len(failed)} of {len(entries)} values may not have been "
-            f"{verb}, starting at key {first!r} ({error}); retry the affected writes",
-            keys=tuple(failed),
-        ) from error
+        if failed:
+            raise_bulk_failure(self.name, writes, failed)
+        return written
 
     @in_caller
     async def delete(
@@ -585,8 +544,16 @@ class Bucket(Handle, Generic[T]):
             OverloadedError: If the delete timed out while queued, or the key's owners are out
                 of memory and can't store its tombstone.
         """
-        condition = _condition(False, if_version)
-        return await self._put(key, None, 0, condition, None, consistency, timeout)
+        condition = condition_of(if_absent=False, if_version=if_version)
+        return await self._put(
+            key,
+            value=None,
+            ttl_ms=0,
+            condition=condition,
+            version=None,
+            consistency=consistency,
+            timeout=timeout,
+        )
 
     @in_caller
     async def delete_many(
@@ -623,8 +590,8 @@ class Bucket(Handle, Generic[T]):
         """
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected a list of keys, got {keys!r}; use delete() for a single key")
-        entries = {key: (_encode_key(key), None) for key in keys}
-        return await self._write_many(entries, 0, consistency, timeout)
+        entries = {key: (encode_key(key), None) for key in keys}
+        return await self._write_many(entries, ttl_ms=0, consistency=consistency, timeout=timeout)
 
     @in_caller
     async def update(
@@ -675,27 +642,30 @@ class Bucket(Handle, Generic[T]):
         timeout: float | None,
         executor: Executor,
     ) -> T:
-        data = _encode_key(key)
-        new_ttl = _validate_ttl(ttl)
-        results: list[T] = []
+        """Implement `update`, calling `change` wherever `executor` runs it."""
+        encoded_key = encode_key(key)
+        new_ttl = validate_ttl(ttl)
+        attempted_values: list[T] = []
 
         def apply_change(entry: bytes | None) -> bytes:
-            ttl_ms = 0
             if entry is None or is_tombstone(entry):
-                value = deepcopy(initial)  # `change` may mutate its argument and may be retried.
+                old_value = deepcopy(initial)  # `change` may mutate its argument and be retried.
+                remaining_ms = 0
             else:
-                value, ttl_ms = self._decode_value(key, value_of(entry)), expiry_of(entry)
-            value = change(value)
-            if new_ttl is not None or not ttl_ms:
-                ttl_ms = ttl_to_ms(new_ttl or self._ttl)
-            results.append(value)
-            return pack_entry(
-                NO_VERSION, expiry=ttl_ms, flags=0, value=self._encode_value(key, value)
-            )
+                old_value = self._decode_value(key, value_of(entry))
+                remaining_ms = expiry_of(entry)
+            new_value = change(old_value)
+            attempted_values.append(new_value)
+
+            keeps_expiry = new_ttl is None and remaining_ms != 0
+            ttl_ms = remaining_ms if keeps_expiry else ttl_to_ms(new_ttl or self._ttl)
+            data = self._encode_value(key, new_value)
+            return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=data)
 
         wait = self._resolve_timeout(timeout)
-        await in_node(self._read_modify_write(data, apply_change, wait, executor))
-        return results[-1]
+        await in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
+        # Each conflict leads to another attempt, so the last one is the one that was stored.
+        return attempted_values[-1]
 
     @in_caller
     async def incr(
@@ -730,10 +700,12 @@ class Bucket(Handle, Generic[T]):
             (1, 11)
         """
         if self._can_increment(amount):
-            new_ttl, wait = _validate_ttl(ttl), self._resolve_timeout(timeout)
-            return await in_node(self._increment(key, _encode_key(key), amount, new_ttl, wait))
+            new_ttl = validate_ttl(ttl)
+            wait = self._resolve_timeout(timeout)
+            return await in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
+        # Converting a primitive value runs none of the application's code, so any thread may do it.
         executor = run_inline if self._codec.is_primitive else caller_executor()
-        return await self._update(key, lambda n: n + amount, 0, ttl, timeout, executor)
+        return await self._update(key, lambda count: count + amount, 0, ttl, timeout, executor)
 
     @in_caller
     async def expire(self, key: str | bytes, ttl: float, *, timeout: float | None = None) -> bool:
@@ -753,16 +725,17 @@ class Bucket(Handle, Generic[T]):
             UncertainError: If the write wasn't acknowledged in time. It may still take effect.
         """
         require_seconds("ttl", ttl)
-        ttl_ms = ttl_to_ms(_validate_ttl(ttl))
+        ttl_ms = ttl_to_ms(validate_ttl(ttl))
 
         def with_ttl(entry: bytes | None) -> bytes:
             if entry is None or is_tombstone(entry):
                 raise _KeyAbsentError
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=value_of(entry))
 
-        data, wait = _encode_key(key), self._resolve_timeout(timeout)
+        encoded_key = encode_key(key)
+        wait = self._resolve_timeout(timeout)
         try:
-            await in_node(self._read_modify_write(data, with_ttl, wait, run_inline))
+            await in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
         except _KeyAbsentError:
             return False
         return True
@@ -777,10 +750,11 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None,
         timeout: float | None,
     ) -> Awaitable[Version]:
-        data = _encode_key(key)
+        """Validate the arguments that `put` and `delete` share, and return the write to await."""
+        encoded_key = encode_key(key)
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
-        repeated = None if version is None else _validate_version(version, least=1)
+        retried_version = None if version is None else validate_version(version, least=1)
         if condition is not None and version is not None:
             raise TypeError("version cannot be combined with if_absent or if_version")
         if condition is not None and consistency == "one":
@@ -790,11 +764,11 @@ class Bucket(Handle, Generic[T]):
             )
         return in_node(
             self._write(
-                data,
+                encoded_key,
                 value,
                 ttl_ms,
                 condition=condition,
-                version=repeated,
+                version=retried_version,
                 consistency_one=consistency_one,
                 wait=wait,
             )
@@ -872,9 +846,9 @@ class Bucket(Handle, Generic[T]):
         raise NotImplementedError
 
     def _is_consistency_one(self, consistency: ConsistencyLevel | None) -> bool:
-        return (
-            self._consistency if consistency is None else _validate_consistency(consistency)
-        ) == "one"
+        if consistency is None:
+            return self._consistency == "one"
+        return _validate_consistency(consistency) == "one"
 
     def _resolve_timeout(self, timeout: float | None) -> float:
         if timeout is None:
@@ -888,15 +862,6 @@ class Bucket(Handle, Generic[T]):
         return f"<Bucket {self.name} {self._consistency}>"
 
 
-def require_bucket_name(name: str) -> None:
-    require_str("bucket name", name)
-    if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_LENGTH:
-        raise ValueError(
-            f"invalid bucket name {name!r}: must be 1 to {limits.KV_BUCKET_LENGTH} bytes long "
-            "and must not contain null bytes"
-        )
-
-
 def require_access(access: Authorizer, operation: str, bucket: str) -> None:
     """Raise `UnauthorizedError` unless the current actor may read or write a bucket."""
     if bucket.startswith(RESERVED_PREFIXES):
@@ -907,79 +872,6 @@ def require_access(access: Authorizer, operation: str, bucket: str) -> None:
 def is_visible(access: Authorizer, bucket: str) -> bool:
     """Return whether to include a bucket in a listing for the current actor."""
     return not bucket.startswith(RESERVED_PREFIXES) and access.may_see("kv.read", bucket)
-
-
-def values_of(keys: Iterable[K], entries: Iterable[bytes | None]) -> list[tuple[K, bytes]]:
-    """Pair the keys that exist with their encoded values."""
-    return [
-        (key, value_of(entry))
-        for key, entry in zip(keys, entries, strict=True)
-        if entry is not None and not is_tombstone(entry)
-    ]
-
-
-def bulk_operation_of(values: Sequence[BulkWrite]) -> str:
-    """Return the name of the method that these writes come from, for spans and errors."""
-    return "delete_many" if values and values[0][1] is None else "put_many"
-
-
-def batches(
-    values: Sequence[BulkWrite], size_max: int
-) -> Iterator[tuple[Sequence[BulkWrite], int]]:
-    """Split (key, value) pairs into write batches, and yield each with its size in bytes."""
-    start = size = 0
-    for end, (key, value) in enumerate(values, 1):
-        size += len(key) + len(value or b"")
-        if end - start == limits.KV_BULK_KEYS or size >= size_max or end == len(values):
-            yield values[start:end], size
-            start, size = end, 0
-
-
-def _encode_key(key: str | bytes) -> bytes:
-    if isinstance(key, str):
-        try:
-            data = key.encode()
-        except UnicodeEncodeError as error:
-            raise ValueError(
-                f"key {key!r} cannot be encoded as UTF-8; pass bytes instead"
-            ) from error
-    elif isinstance(key, bytes):
-        data = key
-    else:
-        raise TypeError(
-            f"key must be str or bytes, got {type(key).__name__} {key!r}; convert it with str()"
-        )
-    if not 0 < len(data) <= limits.KV_KEY_MAX:
-        raise LimitError(f"key must be 1 to {limits.KV_KEY_MAX} bytes long, got {len(data)}")
-    return data
-
-
-def _condition(if_absent: bool, if_version: Version | int | None) -> Version | None:
-    if if_absent and if_version:
-        raise TypeError(f"if_absent and if_version={if_version!r} are mutually exclusive")
-    if if_absent:
-        return Version(0)
-    return None if if_version is None else _validate_version(if_version, least=0)
-
-
-def _validate_version(version: int, *, least: int) -> Version:
-    if not isinstance(version, int):
-        raise TypeError(f"version must be an int, got {type(version).__name__} {version!r}")
-    if not least <= version < VERSION_LIMIT:
-        raise ValueError(
-            f"{version!r} is not a valid version; use a version returned by put() or read(), or "
-            "one from an exception's `facts` attribute"
-        )
-    return Version(version)
-
-
-def _validate_ttl(ttl: float | None) -> float | None:
-    if ttl is None:
-        return None
-    require_seconds("ttl", ttl)
-    if not ttl > 0.0:
-        raise ValueError(f"ttl must be positive, got {ttl!r}; use delete() to remove a key")
-    return ttl
 
 
 def _validate_consistency(consistency: str) -> ConsistencyLevel:

@@ -64,15 +64,25 @@ class Buckets:
     ) -> Bucket[Any]:
         if durable:
             return DurableBucket(options, self._kernel, self.driver, self.durable)
-        shared = self.driver, self._kernel.access, self.durable.declared, self._near_cache
         kind = NearCachedBucket if near_cache else RingBucket
-        return kind(options, *shared, evict=evict)
+        return self._ring_bucket(kind, options, evict=evict)
+
+    def _ring_bucket(
+        self, kind: type[RingBucket[Any]], options: BucketOptions, *, evict: bool
+    ) -> Bucket[Any]:
+        return kind(
+            options,
+            self.driver,
+            self._kernel.access,
+            self.durable.declared,
+            self._near_cache,
+            evict=evict,
+        )
 
     def internal(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
         """Return one of the platform's own buckets, which applications can't open. Thread-safe."""
         options = BucketOptions(name, type, ttl, "quorum", self.timeout)
-        shared = self.driver, self._kernel.access, self.durable.declared, self._near_cache
-        return InternalBucket(options, *shared, evict=False)
+        return self._ring_bucket(InternalBucket, options, evict=False)
 
     def ends_of_move(
         self, name: str, to_engine: bool, durable: bool
@@ -85,20 +95,26 @@ class Buckets:
             )
         options = BucketOptions(name, Any, None, "quorum", self.timeout)
         was_durable = name in self.durable.declared.names
-        embedded = self._embedded_bucket(options, was_durable or (durable and not to_engine))
-        external = self._engines.bucket(options, was_durable and to_engine)
-        return (embedded, external) if to_engine else (external, embedded)
+        if to_engine:
+            # The keys of a durable bucket may only move to an engine that persists them too.
+            source = self._embedded_bucket(options, durable=was_durable)
+            destination = self._engines.bucket(options, durable=was_durable)
+        else:
+            # A name that was once durable stays reserved, so its keys can't go into memory.
+            destination = self._embedded_bucket(options, durable=was_durable or durable)
+            source = self._engines.bucket(options, durable=False)
+        return source, destination
 
     async def names(self, wait: float, problems: list[str] | None = None) -> list[str]:
         """Return the names of the non-empty buckets, as described in `Kv.buckets`."""
         deadline = self.driver.deadline_after(wait)
-        found = await find_buckets(self.driver, self._kernel.access, deadline)
+        names = await find_buckets(self.driver, self._kernel.access, deadline)
         durable: Iterable[str] = self.durable.declared.names
         if durable and self._kernel.log.has_leader:  # Only then can empty ones be filtered out.
             durable = (await self.durable.usage(deadline)).buckets
         if self._engines is not None:
-            found += await self._engines.find_buckets(wait, problems)
-        return sorted({*found, *self.visible(durable)})[:BUCKETS_MAX]
+            names += await self._engines.find_buckets(wait, problems)
+        return sorted({*names, *self.visible(durable)})[:BUCKETS_MAX]
 
     def visible(self, buckets: Iterable[str]) -> tuple[str, ...]:
         """Return those of the buckets that the caller may know about."""

@@ -47,7 +47,9 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("microos.kv")
 
-VALUE, CLAIM, FAILED = b"=", b"!", b"?"
+VALUE = b"="
+CLAIM = b"!"
+FAILED = b"?"
 
 RELEASE_RETRY_DELAY = 0.1
 """Seconds to wait before retrying a failed attempt to release a claim."""
@@ -101,6 +103,7 @@ class ResultCache(msgspec.Struct, eq=False):
 
     async def clear(self, prefix: bytes) -> None:
         """Invalidate every key that starts with `prefix`."""
+        # An error is raised after the nursery, which would wrap it in an exception group.
         permits = trio.Semaphore(CLEAR_CONCURRENCY)
         failure: MicroosError | None = None
 
@@ -137,8 +140,11 @@ class CacheLookup:
         self._key = key
         self._clock = cache.kernel.runtime.clock
         self._returned: Version | None = None
+        """The version of the value that `find` last returned."""
         self._claim: Version | None = None
+        """The version of the claim that this caller holds."""
         self._marker: Version | None = None
+        """The version of the failure marker that this caller treats as a shared claim."""
         self._deadline: float | None = None
         """When this caller stops waiting for other loaders, or None if it hasn't waited yet."""
         self._is_closed = False
@@ -157,44 +163,52 @@ class CacheLookup:
         method returns None without acquiring a claim.
         """
         self.is_settled = False
+        must_load = False
         with suppress(MicroosError):
-            while True:
+            while not must_load:
                 # Use a quorum read, because a single replica may have missed an invalidation.
                 item = await self._cache.values.read(self._key)
-                if item is not None and item.value.startswith(CLAIM):
-                    if not await in_node(self._wait_for_loader(item)):
-                        break
-                elif item is not None and item.value == FAILED:
-                    if self._deadline is not None:
-                        self._marker = item.version
-                        break
-                    if await in_node(self._try_claim(item.version)):
-                        break
-                elif item is not None and item.version != self._returned:
-                    self._returned, self.is_settled = item.version, True
+                has_waited = self._deadline is not None
+                if item is None:
+                    must_load = await in_node(self._try_claim(Version(0)))
+                elif item.value.startswith(CLAIM):
+                    has_claim_ended = await in_node(self._wait_for_loader(item))
+                    must_load = not has_claim_ended
+                elif item.value == FAILED and has_waited:
+                    # The load that this caller waited for has failed, so all waiters load at once.
+                    self._marker = item.version
+                    must_load = True
+                elif item.value == FAILED or item.version == self._returned:
+                    # Replace an earlier failure, or the value that the caller couldn't decode.
+                    must_load = await in_node(self._try_claim(item.version))
+                else:
+                    self._returned = item.version
+                    self.is_settled = True
                     return item.value[len(VALUE) :]
-                elif await in_node(self._try_claim(Version(0) if item is None else item.version)):
-                    break
         return None
 
     async def store(self, data: bytes) -> None:
         """Replace the claim with a value, unless the claim has expired or been invalidated."""
-        cache, claim = self._cache, self._claim or self._marker
+        cache = self._cache
+        claim = self._claim or self._marker
         if claim is None:
             return
         try:
+            # The condition is what keeps a load that predates an invalidation out of the cache.
             with suppress(ConflictError):
                 await cache.values.put(self._key, VALUE + data, ttl=cache.ttl, if_version=claim)
         except MicroosError as error:
             self.has_failed = True
             cache.report_unstored(error)
         else:
-            self._claim, self.is_settled = None, True
+            self._claim = None
+            self.is_settled = True
 
     def close(self) -> None:
         """Release the claim, if there is one, in the background."""
         self._is_closed = True
-        claim, self._claim = self._claim, None
+        claim = self._claim
+        self._claim = None
         if claim is not None:
             self._cache.kernel.tasks.spawn(partial(self._release, claim))
 
@@ -209,13 +223,14 @@ class CacheLookup:
         return False
 
     async def _try_claim(self, replaced: Version) -> bool:
+        """Replace this version with a claim, and return False if another caller was faster."""
         token = CLAIM + self._cache.kernel.runtime.entropy(8)
         try:
             self._claim = await self._put_claim(token, replaced)
         except ConflictError:
             return False
         except RejectedError:
-            raise
+            raise  # Nothing was written, so there is nothing to release.
         except BaseException:
             # The write may still take effect, and only this caller can release the claim.
             self._cache.kernel.tasks.spawn(partial(self._release, None, token, replaced))
@@ -235,8 +250,8 @@ class CacheLookup:
             claim: The claim's version, or None if the write that tried to replace version
                 `replaced` with `token` had an unknown outcome.
         """
-        end = self._clock.now() + self._cache.timeout
-        while self._clock.now() < end:
+        expires_at = self._clock.now() + self._cache.timeout
+        while self._clock.now() < expires_at:
             try:
                 if claim is None:
                     claim = await self._find_claim(token, Version(replaced))
@@ -247,7 +262,7 @@ class CacheLookup:
                     await self._cache.claims.delete(self._key, if_version=claim)
                 return
             except (ConflictError, UnauthorizedError):
-                return
+                return  # The claim is gone already, or retrying would only be denied again.
             except MicroosError as error:
                 if isinstance(error, LimitError):
                     self.has_failed = False  # There is no room for the marker, so delete the claim.

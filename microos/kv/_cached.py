@@ -205,15 +205,18 @@ def _wrap_async(function: Callable[..., Any], results: _CachedResults) -> tuple[
 
     async def call(*args: Any, **kwargs: Any) -> Any:
         key, node = results.locate(args, kwargs)
-        if (result := results.find_near(node, key)) is not _MISS:
+        result = results.find_near(node, key)
+        if result is not _MISS:
             return result
         with results.lookup(node, key) as lookup:
             while (data := await _in_node(node, lookup.find())) is not None:
-                # The entry may have been written by another version of the application.
+                # The entry may have been written by another version of the application. If it can't
+                # be decoded, the next `find` treats it as a miss.
                 with suppress(Exception):
                     return results.codec.decode(data)
             data = results.codec.encode(await function(*args, **kwargs), results.name)
             await _in_node(node, lookup.store(data))
+            # Return a decoded copy, so that a miss gives the caller just what a hit would.
             return results.codec.decode(data)
 
     async def run(operation: _Operation) -> None:
@@ -228,7 +231,8 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 
     def call(*args: Any, **kwargs: Any) -> Any:
         key, node = results.locate(args, kwargs)
-        if (result := results.find_near(node, key)) is not _MISS:
+        result = results.find_near(node, key)
+        if result is not _MISS:
             return result
         with results.lookup(node, key) as lookup:
             in_node = front_ends_of(node).threads.run
@@ -250,6 +254,7 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 
 
 async def _in_node(node: _CachingNode, coroutine: Coroutine[Any, Any, R]) -> R:
+    """Run a coroutine in the node's thread, whichever event loop the caller is in."""
     front_end: Any = front_ends_of(node).application
     if not isinstance(front_end, SameLoopAdapter) and front_end.owns_running_loop():
         return await front_end.run(coroutine)  # type: ignore[no-any-return]
@@ -277,7 +282,11 @@ class _CachedResults:
         self.name = name or qualified_name(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"cannot cache generator function {self.name}; return a list instead")
-        namespace, self._suffix = (bytes(16), b"") if name else _namespace_of(function)
+        if name:  # All functions with this name share their results, so they need the same keys.
+            namespace = bytes(16)
+            self._suffix = b""
+        else:
+            namespace, self._suffix = _namespace_of(function)
         self.prefix = b"cached:" + namespace
         """The common prefix of this function's keys."""
         self._function = inspect.unwrap(function)
@@ -285,6 +294,7 @@ class _CachedResults:
         self._ttl = ttl
         self._timeout = timeout
         self._near_cache = near_cache
+        # Defaults are part of the key, so a mutable one could make a memoized key go out of date.
         defaults = [each.default for each in self._signature.parameters.values()]
         self._memoizes_keys = near_cache and all(
             default is inspect._empty or _is_scalar(default) for default in defaults
@@ -293,7 +303,8 @@ class _CachedResults:
             lambda *args, **kwargs: self.key_of(args, kwargs)
         )
         self._caches: WeakKeyDictionary[_CachingNode, ResultCache] = WeakKeyDictionary()
-        with suppress(NameError):  # The annotation may name a class that is defined later.
+        # Reject an unsupported return type now, unless it names a class that is defined later.
+        with suppress(NameError):
             _ = self.codec
 
     @cached_property
@@ -321,7 +332,9 @@ class _CachedResults:
         self, cache: ResultCache, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, None]:
         key = self.key_of(args, kwargs)
-        return cache.clear(key) if self._suffix else cache.invalidate(key)
+        if self._suffix:  # Each worker has stored its own result, under its own suffix.
+            return cache.clear(key)
+        return cache.invalidate(key)
 
     def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Return a call's cache key, without the suffix.
@@ -410,26 +423,38 @@ def _captured_by(function: Callable[..., Any]) -> tuple[object, ...] | None:
             layer = layer.__func__
         if not inspect.isfunction(layer) or layer.__name__ == "<lambda>":
             return None
-        code, captured = layer.__code__, _free_variables(layer)
-        if not {*code.co_freevars} - {layer.__name__} <= captured.keys():
+        captured = _free_variables(layer)
+        # A variable that isn't bound yet could get any value later. The exception is the name of a
+        # recursive function, which is only bound once its decorators have returned.
+        unbound = set(layer.__code__.co_freevars) - captured.keys() - {layer.__name__}
+        if unbound:
             return None
         wrapped = getattr(layer, "__wrapped__", None)
         if wrapped is not None:
+            # The next iteration describes the wrapped function.
             captured = {name: value for name, value in captured.items() if value is not wrapped}
-            # Only record the wrappers' default arguments. The innermost function's defaults are
-            # already included in every cache key.
-            defaults = layer.__defaults__, *(layer.__kwdefaults__ or {}).items()
-            module = importable_name(layer.__globals__.get("__name__", ""))
-            state.append((module, code.co_qualname, defaults))
+            state.append(_describe_wrapper(layer))
         state.append(tuple(captured.items()))
         layer = wrapped
     return tuple(state)
 
 
+def _describe_wrapper(wrapper: Any) -> tuple[object, ...]:
+    """Return a decorator layer's own module and name, which `wraps` hides, and its defaults.
+
+    The innermost function needs no such record, because its defaults are part of every cache key.
+    """
+    keyword_defaults = wrapper.__kwdefaults__ or {}
+    defaults = (wrapper.__defaults__, *keyword_defaults.items())
+    module = importable_name(wrapper.__globals__.get("__name__", ""))
+    return module, wrapper.__code__.co_qualname, defaults
+
+
 def _free_variables(function: Callable[..., Any]) -> dict[str, Any]:
     """Return a function's bound closure variables by name."""
-    found = {}
-    for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
-        with suppress(ValueError):
-            found[function.__code__.co_freevars[index]] = cell.cell_contents
-    return found
+    variables = {}
+    cells = getattr(function, "__closure__", None) or ()
+    for index, cell in enumerate(cells):
+        with suppress(ValueError):  # The variable isn't bound yet.
+            variables[function.__code__.co_freevars[index]] = cell.cell_contents
+    return variables

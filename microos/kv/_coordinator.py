@@ -62,6 +62,7 @@ class StoreCoordinator:
         self._on_error = on_error
         self._core: StoreCore | None = None
         self._waiting: dict[int, Waiter[object]] = {}
+        """The callers of the running operations, by operation number."""
         self._pumping = False
         self._is_flush_scheduled = False
         self.capacity = WeightedSemaphore(
@@ -110,8 +111,9 @@ class StoreCoordinator:
                 core = self._running_core()
                 number = begin(core, self.scheduler.now())
                 waiter = self._waiting[number] = self.scheduler.waiter()
-                # Unlike `_waiting`, this count includes the callers that are about to resume, and
-                # that may well start their next operations in this same loop iteration.
+                # Send the requests now if there are few operations, and otherwise together with the
+                # others of this loop iteration. Unlike `_waiting`, `capacity.used` includes the
+                # callers that are about to resume, and that may well start their next operations.
                 if self.capacity.used < BATCH_THRESHOLD or core.has_results:
                     self._pump(core)
                 elif not self._is_flush_scheduled:
@@ -148,18 +150,22 @@ class StoreCoordinator:
         try:
             for begin_one, waiter in zip(begin, waiters, strict=True):
                 try:
-                    numbers.append(begin_one(core, self.scheduler.now()))
-                    self._waiting[numbers[-1]] = waiter
+                    number = begin_one(core, self.scheduler.now())
                 except MicroosError as error:
                     waiter.settle(error)
+                else:
+                    numbers.append(number)
+                    self._waiting[number] = waiter
             self._pump(core)
             for waiter in waiters:
+                # Always wait for the last one, so that the call is a checkpoint even if every
+                # operation has finished immediately.
                 if not waiter.is_settled or waiter is waiters[-1]:
-                    with suppress(MicroosError):
+                    with suppress(MicroosError):  # The error is returned as the result.
                         await waiter.wait(do_nothing)
             return [waiter.result for waiter in waiters]
         finally:
-            for number in numbers:
+            for number in numbers:  # This has no effect on the operations that have finished.
                 self._cancel(core, number)
 
     def _cancel(self, core: StoreCore, number: int) -> None:
@@ -189,7 +195,7 @@ class StoreCoordinator:
     def _pump(self, core: StoreCore) -> None:
         """Perform the core's effects until none are left."""
         if self._pumping:
-            return
+            return  # An effect has led back here. The outer loop will pick up whatever it added.
         self._pumping = True
         try:
             while core.has_effects:

@@ -97,8 +97,9 @@ class StoreDriver(StoreCoordinator):
         At consistency level `one`, the replicas' clocks don't suffice to order a process's writes.
         """
         self._has_stopped = False
-        self._later: dict[int, Callable[[AnyRingResponse], object]] = {}
-        self._handle = 0
+        self._responders: dict[int, Callable[[AnyRingResponse], object]] = {}
+        """Where to send each deferred response, by the handle that the core knows it by."""
+        self._last_handle = 0
         self._reported: tuple[int, int] = (0, 0)
         """The ring revision and the number of in-sync replicas last reported to the leader."""
         self._reported_at = -inf
@@ -106,10 +107,10 @@ class StoreDriver(StoreCoordinator):
         self._in_sync_epoch = 0
         """The latest ring epoch in which this node has advertised that it is fully in sync."""
         self._has_draining_owner = False
-        self._progress = (0, False)
-        """The last announced progress: entries copied, and whether memory is exhausted."""
+        self._announced_entries_filled = 0
+        self._announced_is_full = False
         self._progress_due = -inf
-        self._moved = trio.Event()
+        self._changed = trio.Event()
         self._alarm = Alarm(self.scheduler, self._deadline, self._wake)
         runtime = kernel.runtime
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
@@ -149,7 +150,10 @@ class StoreDriver(StoreCoordinator):
         self._start()
 
     def _start(self) -> None:
-        kernel, now, wall = self._kernel, self.scheduler.now(), self.scheduler.wall()
+        """Create an empty core, and publish what the data paths need to create their own."""
+        kernel = self._kernel
+        now = self.scheduler.now()
+        wall = self.scheduler.wall()
         kind = StoreCore
         if is_untrusted(kernel.ring.owner.node_id):
             kind = DelegatingStoreCore
@@ -159,10 +163,11 @@ class StoreDriver(StoreCoordinator):
         def create_core(
             me: ReplicaOwner, last_operation: int, replica: Replica | None
         ) -> StoreCore:
+            random_stream = "kv" if me == kernel.ring.owner else "kv.path"
             return kind(
                 me,
                 self._settings,
-                random=kernel.runtime.random("kv" if me == kernel.ring.owner else "kv.path"),
+                random=kernel.runtime.random(random_stream),
                 now=now,
                 wall=wall,
                 last_operation=last_operation,
@@ -170,8 +175,9 @@ class StoreDriver(StoreCoordinator):
                 node_replica=replica,
             )
 
-        last = 0 if self._core is None else self._core.last_operation
-        self._core = create_core(kernel.ring.owner, last, None)
+        # Continue the numbering of a replaced core, so that the process never reuses a request ID.
+        last_operation = 0 if self._core is None else self._core.last_operation
+        self._core = create_core(kernel.ring.owner, last_operation, replica=None)
         kernel.calls.store.server = self.serve
         self.status = StoreStatus(
             create_core, self._core.replica, self._core.ring, LiveMembersChanged({})
@@ -182,9 +188,9 @@ class StoreDriver(StoreCoordinator):
     async def wait_ready(self) -> None:
         """Wait, without a timeout, until `is_ready` is true."""
         while not self.is_ready:
-            if self._moved.is_set():
-                self._moved = trio.Event()  # All waiting tasks share one event.
-            await self._moved.wait()
+            if self._changed.is_set():
+                self._changed = trio.Event()  # All waiting tasks share one event.
+            await self._changed.wait()
 
     @property
     def is_ready(self) -> bool:
@@ -209,10 +215,15 @@ class StoreDriver(StoreCoordinator):
 
     def _announce_progress(self, core: StoreCore) -> None:
         """Announce fill progress, so that draining nodes see it even before a slot is complete."""
-        progress = (core.anti_entropy.entries_filled, core.anti_entropy.is_full)
-        if progress != self._progress and self.scheduler.now() >= self._progress_due:
-            self._progress, self._progress_due = progress, self.scheduler.now() + PROGRESS_INTERVAL
-            self._kernel.members.adverts.set_fill_progress(*progress)
+        entries_filled = core.anti_entropy.entries_filled
+        is_full = core.anti_entropy.is_full
+        if entries_filled == self._announced_entries_filled and is_full == self._announced_is_full:
+            return
+        if self.scheduler.now() >= self._progress_due:
+            self._announced_entries_filled = entries_filled
+            self._announced_is_full = is_full
+            self._progress_due = self.scheduler.now() + PROGRESS_INTERVAL
+            self._kernel.members.adverts.set_fill_progress(entries_filled, is_full)
 
     # Membership and ring changes.
 
@@ -228,7 +239,7 @@ class StoreDriver(StoreCoordinator):
             self._pump(core)
 
     def _ring_changed(self) -> None:
-        self._moved.set()
+        self._changed.set()
         core = self._core
         if core is not None:
             core.receive(RingChanged(self._kernel.ring.current()[0]), self.scheduler.now())
@@ -267,8 +278,10 @@ class StoreDriver(StoreCoordinator):
             return in_node(method(self, *arguments))
         # The node's own core is the fastest if it needs no other node. A get doesn't even need the
         # node's thread then.
-        if not is_get and self._participates and (consistency_one or len(status.ring.members) < 2):
-            return in_node(method(self, *arguments))
+        if self._participates and not is_get:
+            is_only_member = len(status.ring.members) < 2
+            if consistency_one or is_only_member:
+                return in_node(method(self, *arguments))
         return self._kernel.paths.run(self._on_path, method, arguments, needs_loop=needs_loop)
 
     def _on_path(
@@ -291,7 +304,8 @@ class StoreDriver(StoreCoordinator):
 
     def latest_timestamp(self) -> int:
         """Return the highest timestamp of any core in this process. Thread-safe."""
-        cores, now = (each._core for each in self._coordinators()), self.scheduler.now()
+        cores = (coordinator._core for coordinator in self._coordinators())
+        now = self.scheduler.now()
         return max(core.stamps.peek(now) for core in cores if core is not None)
 
     def deadline_after(self, seconds: float) -> float:
@@ -312,10 +326,10 @@ class StoreDriver(StoreCoordinator):
             known: The header of the newest entry seen so far. It is returned unchanged if the key
                 must be reread for another reason, such as a policy change.
         """
-        self._running_core()
+        self._running_core()  # This raises if the node isn't running.
         with self._kernel.access_control.until_rules_change():
             return await self._watches.wait_for_newer(slot, name, known)
-        return known
+        return known  # The rules have changed, and the reread will be authorized anew.
 
     async def sleep(self, seconds: float) -> None:
         await self.scheduler.sleep_until(self.scheduler.now() + seconds)
@@ -334,10 +348,10 @@ class StoreDriver(StoreCoordinator):
         """
         core = self._core
         assert core is not None
-        self._handle += 1
-        response = core.serve(request, sender, self.scheduler.now(), self._handle, timeout_ms)
+        self._last_handle += 1
+        response = core.serve(request, sender, self.scheduler.now(), self._last_handle, timeout_ms)
         if response is None:
-            self._later[self._handle] = later
+            self._responders[self._last_handle] = later
             self._alarm.moved()  # A poll sets a timer without having any effects.
         if core.has_effects:
             self._pump(core)
@@ -346,15 +360,15 @@ class StoreDriver(StoreCoordinator):
     # Running the core.
 
     def _after_effects(self, core: StoreCore) -> None:
-        self._moved.set()
+        self._changed.set()
         revision, ready = core.report()
         if (revision, len(ready)) != self._reported:
             self._report_at = min(self._report_at, self._reported_at + REPORT_INTERVAL_MIN)
-        in_sync = core.in_sync_epoch
-        if in_sync > self._in_sync_epoch:
-            self._in_sync_epoch = in_sync
-            self._kernel.members.adverts.set_in_sync_epoch(in_sync)
-        if self._has_draining_owner or core.anti_entropy.is_full != self._progress[1]:
+        in_sync_epoch = core.in_sync_epoch
+        if in_sync_epoch > self._in_sync_epoch:
+            self._in_sync_epoch = in_sync_epoch
+            self._kernel.members.adverts.set_in_sync_epoch(in_sync_epoch)
+        if self._has_draining_owner or core.anti_entropy.is_full != self._announced_is_full:
             self._announce_progress(core)
         self._alarm.moved()
 
@@ -362,7 +376,7 @@ class StoreDriver(StoreCoordinator):
         """Send the core's requests and responses."""
         super()._perform(core, effects)
         for handle, response in effects.responses:
-            self._later.pop(handle)(response)
+            self._responders.pop(handle)(response)
         if effects.responses:
             self._kernel.calls.store.flush()
 
@@ -370,7 +384,8 @@ class StoreDriver(StoreCoordinator):
         return min(self._core.deadline, self._report_at) if self._core is not None else inf
 
     def _wake(self) -> None:
-        core, now = self._core, self.scheduler.now()
+        core = self._core
+        now = self.scheduler.now()
         if core is not None:
             if now >= self._report_at:
                 self._report(core, now)

@@ -175,6 +175,7 @@ class DurableStore:
         """The revision, bucket and name hash of each change since `_recent_after`."""
         self._recent_after = 0
         self._restores = 0
+        """How many times a snapshot has replaced the state."""
         self._turns = _UpdateTurns(self._clock)
         self._watchers: dict[int, dict[trio.Event, None]] = {}
         """The events of the waiting watchers, keyed by name hash."""
@@ -219,12 +220,11 @@ class DurableStore:
 
     def _keys_at_risk(self) -> HandoverBacklog | None:
         """Report the keys that will be lost because the last nodes have no data directory."""
-        kernel, count = self._kernel, len(self.state_machine)
-        if (
-            not (count and kernel.log.is_local)
-            or kernel.log.is_durable()
-            or kernel.members.staying()
-        ):
+        kernel = self._kernel
+        count = len(self.state_machine)
+        if not count or not kernel.log.is_local:
+            return None
+        if kernel.log.is_durable() or kernel.members.staying():
             return None
         return HandoverBacklog(remaining=count, description=f"{count} keys", has_recipient=False)
 
@@ -233,9 +233,11 @@ class DurableStore:
     async def get(self, names: Sequence[bytes], wait: float) -> list[bytes | None]:
         """Return the entries of keys, waiting up to `wait` seconds for each response."""
         entries: list[bytes | None] = []
-        while rest := names[len(entries) : len(entries) + limits.KV_BULK_KEYS]:
-            response = await self._reads.query(DurableGet(rest), self._clock.now() + wait)
-            entries += response.entries[: len(rest)]
+        while len(entries) < len(names):
+            # A response may be truncated, so each batch starts at the first key without an entry.
+            batch = names[len(entries) : len(entries) + limits.KV_BULK_KEYS]
+            response = await self._reads.query(DurableGet(batch), self._clock.now() + wait)
+            entries += response.entries[: len(batch)]
         return entries
 
     async def scan(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
@@ -336,14 +338,16 @@ class DurableStore:
         """
         kernel = self._kernel
         await kernel.log.wait_joined(deadline)
-        while self._settings.require_data_dir and (lacking := kernel.log.volatile_majority()):
+        if not self._settings.require_data_dir:
+            return
+        while volatile_voters := kernel.log.volatile_majority():
             # Honor the cluster members' `require_data_dir` setting rather than the local one, so
             # that a client with default settings works against a test cluster.
             if not (await self.usage(deadline)).requires_data_dir:
                 return
             problem = (
                 f"bucket {bucket!r} is durable, but the following voters have no data directory "
-                f"and would lose the bucket's data on shutdown: {', '.join(lacking)}"
+                f"and would lose the bucket's data on shutdown: {', '.join(volatile_voters)}"
             )
             if not kernel.members.any_has_data_dir():
                 raise RejectedError(
@@ -352,6 +356,7 @@ class DurableStore:
                     "`microos.testing` or set `kv.require_data_dir` to false",
                     reason="no_data_dir",
                 )
+            # Give up while there is still time to say why, before the next query simply times out.
             if self._clock.now() + 2 * RETRY_DELAY >= deadline:
                 raise UnavailableError(
                     f"{problem}; retry after members with a data directory have been promoted to "
@@ -362,8 +367,9 @@ class DurableStore:
     @contextmanager
     def watching(self, bucket: str, name: bytes) -> Iterator[trio.Event]:
         """Yield an event that is set once the key may have changed."""
-        changed, key = trio.Event(), xxh3(name)
-        self._watchers.setdefault(key, {})[changed] = None
+        changed = trio.Event()
+        name_hash = xxh3(name)
+        self._watchers.setdefault(name_hash, {})[changed] = None
         self._watched_buckets[bucket] += 1
         try:
             if not self._is_polling:
@@ -371,9 +377,9 @@ class DurableStore:
                     self._is_polling = self._kernel.tasks.spawn(self._poll)
             yield changed
         finally:
-            del self._watchers[key][changed]
-            if not self._watchers[key]:
-                del self._watchers[key]
+            del self._watchers[name_hash][changed]
+            if not self._watchers[name_hash]:
+                del self._watchers[name_hash]
             self._watched_buckets[bucket] -= 1
             if not self._watched_buckets[bucket]:
                 del self._watched_buckets[bucket]
@@ -408,8 +414,11 @@ class DurableStore:
             self._wake_watchers(None)
 
     def _wake_watchers(self, hashes: list[int] | None) -> None:
-        for key in self._watchers if hashes is None else hashes:
-            for changed in self._watchers.get(key, ()):
+        """Wake the watchers of the keys with these name hashes, or all of them for None."""
+        if hashes is None:
+            hashes = list(self._watchers)
+        for name_hash in hashes:
+            for changed in self._watchers.get(name_hash, ()):
                 changed.set()
 
     # Request handlers, which run on nodes with a Raft log replica.
@@ -446,9 +455,11 @@ class DurableStore:
         if isinstance(event, DurableKeysTouched):
             for name in event.names:
                 self._turns.end(name)
-                self._recent.append((revision, name.partition(SEPARATOR)[0], xxh3(name)))
+                bucket, _, _ = name.partition(SEPARATOR)
+                self._recent.append((revision, bucket, xxh3(name)))
             while len(self._recent) > limits.KV_DURABLE_CHANGES:
-                self._recent_after = self._recent.popleft()[0]
+                forgotten_revision, _, _ = self._recent.popleft()
+                self._recent_after = forgotten_revision
         else:  # A snapshot has replaced the state.
             self._recent.clear()
             self._recent_after = revision
@@ -475,30 +486,35 @@ class DurableStore:
             )
 
     async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
-        state_machine = self.state_machine
         match request:
             case DurableGet(names):
-                entries, size = [], 0
+                entries = []
+                size = 0
                 for name in names:
-                    entries.append(entry := self._expiry.entry(name))
+                    entry = self._expiry.entry(name)
+                    entries.append(entry)
                     size += len(entry or b"")
                     if size >= limits.KV_DURABLE_BATCH_BYTES:
-                        break
+                        break  # `get` asks for the remaining keys again.
                 return DurableReadResponse(entries)
             case DurableScan(prefix, after):
-                return DurableReadResponse(
-                    names=state_machine.scan(prefix, after, limits.KV_BULK_KEYS)
-                )
+                page = self.state_machine.scan(prefix, after, limits.KV_BULK_KEYS)
+                return DurableReadResponse(names=page)
             case EndUpdateTurn(name):
                 self._turns.end(name)
                 return DurableReadResponse([self._expiry.entry(name)])
             case GetDurableUsage():
-                buckets = tuple(name.decode(errors="replace") for name in state_machine.buckets())
-                requires = self._settings.require_data_dir
-                usage = DurableUsage(
-                    len(state_machine), state_machine.size, state_machine.quota, buckets, requires
-                )
-                return DurableReadResponse(usage=usage)
+                return DurableReadResponse(usage=self._local_usage())
+
+    def _local_usage(self) -> DurableUsage:
+        state_machine = self.state_machine
+        return DurableUsage(
+            keys=len(state_machine),
+            size=state_machine.size,
+            quota=state_machine.quota,
+            buckets=tuple(name.decode(errors="replace") for name in state_machine.buckets()),
+            requires_data_dir=self._settings.require_data_dir,
+        )
 
     async def _read_in_turn(self, turn: BeginUpdateTurn) -> bytes | None:
         name = turn.name
@@ -512,20 +528,25 @@ class DurableStore:
             raise
 
     async def _changes_after(self, poll: PollDurableChanges) -> DurableKeyChanges:
-        after, buckets = poll.after, {bucket.encode() for bucket in poll.buckets}
-        if after == self.state_machine.revision:
+        """Report the changes since the poll's revision, waiting for a command if there are none."""
+        if poll.after == self.state_machine.revision:
             with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
                 await self._applied.wait()
+
         revision = self.state_machine.revision
-        is_same_epoch = unpack_position(after)[0] == unpack_position(revision)[0]
-        if not (is_same_epoch and self._recent_after <= after <= revision):
-            return DurableKeyChanges(revision, None)
+        polled_epoch, _ = unpack_position(poll.after)
+        epoch, _ = unpack_position(revision)
+        remembers_all = polled_epoch == epoch and self._recent_after <= poll.after <= revision
+        if not remembers_all:
+            return DurableKeyChanges(revision, hashes=None)
+
+        buckets = {bucket.encode() for bucket in poll.buckets}
         hashes = []
-        for changed_at, bucket, key in reversed(self._recent):
-            if changed_at <= after:
+        for changed_at, bucket, name_hash in reversed(self._recent):
+            if changed_at <= poll.after:
                 break
             if bucket in buckets:
-                hashes.append(key)
+                hashes.append(name_hash)
         return DurableKeyChanges(revision, hashes)
 
     def _metrics(self) -> Iterator[MetricFamily]:
@@ -567,7 +588,7 @@ class _UpdateTurns:
             with self._clock.timeout_at(self._clock.now() + TURN_WAIT):
                 await turn.wait()
         finally:
-            if not turn.is_set():
+            if not turn.is_set():  # The wait has timed out, or was cancelled.
                 queue.remove(turn)
 
     def end(self, name: bytes) -> None:
@@ -595,7 +616,8 @@ class _UpdateTurns:
 
     def _expire(self, due: float) -> None:
         now = max(due, self._clock.now())
-        for name in [name for name, until in self._held_until.items() if until <= now]:
+        expired = [name for name, until in self._held_until.items() if until <= now]
+        for name in expired:
             self.end(name)
         self._has_timer = False
         self._start_timer()

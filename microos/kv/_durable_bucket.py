@@ -19,14 +19,8 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._bucket import (
-    Bucket,
-    BucketOptions,
-    BulkWrite,
-    batches,
-    bulk_operation_of,
-    require_access,
-)
+from microos.kv._bucket import Bucket, BucketOptions, require_access
+from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import BeginUpdateTurn, DurableStore
 from microos.kv._durable_state_machine import (
@@ -80,12 +74,18 @@ class DurableBucket(Bucket[T]):
 
         The first write reserves the bucket's name, so that no node can use that name for an
         in-memory bucket afterward.
+
+        Args:
+            reads: Whether a write also reveals the stored value, and so requires `kv.read` too.
         """
-        deadline, store = self._clock.now() + wait, self._store
+        deadline = self._clock.now() + wait
+        store = self._store
         await self._kernel.log.wait_joined(deadline)
-        require_access(self._kernel.access, "kv.write" if writes else "kv.read", self.name)
+        operation = "kv.write" if writes else "kv.read"
+        require_access(self._kernel.access, operation, self.name)
         if reads:
             require_access(self._kernel.access, "kv.read", self.name)
+
         if self.name not in store.declared.names:  # The local state may be stale.
             await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         is_declared = self.name in store.declared.names
@@ -94,11 +94,15 @@ class DurableBucket(Bucket[T]):
         if not is_declared:
             await self._reject_keys_in_memory(deadline)
             if writes:
-                try:
-                    await store.declare(self.name, deadline)
-                except UncertainError as error:
-                    raise NoQuorumError(f"nothing was written: {error}") from error
+                await self._declare(deadline)
         return deadline
+
+    async def _declare(self, deadline: float) -> None:
+        try:
+            await self._store.declare(self.name, deadline)
+        except UncertainError as error:
+            # Only the name's reservation is in doubt. The caller's write hasn't been submitted.
+            raise NoQuorumError(f"nothing was written: {error}") from error
 
     @in_caller
     async def _begin_write(self, wait: float, *, reads: bool = False) -> float:
@@ -122,15 +126,17 @@ class DurableBucket(Bucket[T]):
             return core.get(slot, name, consistency_one=False, deadline=deadline, now=now)
 
         run: Any = partial(self._driver.run, f"scan {self.name}", deadline=deadline)
-        page = ScanPage([b""], False)
-        while page.names and not page.is_last:
-            page = await run(partial(scan, page.names[-1]))
+        after = b""
+        while True:
+            page = await run(partial(scan, after))
             # A replica that hasn't received a delete yet still lists the key.
             for name in page.names:
                 entry = await run(partial(read, name))
                 if entry is not None and not is_tombstone(entry):
                     return True
-        return False
+            if page.is_last or not page.names:
+                return False
+            after = page.names[-1]
 
     async def _reject_keys_in_memory(self, deadline: float) -> None:
         kernel = self._kernel
@@ -173,7 +179,8 @@ class DurableBucket(Bucket[T]):
         with self._span("delete" if value is None else "put"):
             deadline = await self._begin_write(wait)
             write = DurableWrite(((self._prefix + key, value),), ttl_ms, required)
-            return (await _commit(self._store, write, deadline))[0]
+            (new_version,) = await _commit(self._store, write, deadline)
+            return new_version
 
     @in_caller
     async def _write_all(
@@ -184,13 +191,12 @@ class DurableBucket(Bucket[T]):
             deadline = await self._begin_write(wait)
             items = [(self._prefix + key, value) for key, value in values]
             for batch, _ in batches(items, limits.KV_DURABLE_BATCH_BYTES):
+                write = DurableWrite(tuple(batch), ttl_ms)
                 try:
-                    results += await _commit(
-                        self._store, DurableWrite(tuple(batch), ttl_ms), deadline
-                    )
+                    results += await _commit(self._store, write, deadline)
                 except MicroosError as error:
                     results += [error] * len(batch)
-                deadline = self._clock.now() + wait
+                deadline = self._clock.now() + wait  # The timeout applies to each batch.
         return results
 
     @in_caller
@@ -204,8 +210,8 @@ class DurableBucket(Bucket[T]):
         async def update(path: DataPath | None) -> None:
             scheduler = driver.scheduler if path is None else path.scheduler
             target = _DurableUpdateTarget(self._store, path, name)
-            left = self._time_left(deadline)
-            await driver.updates.update(scheduler, queue, target, change, left, run=run)
+            time_left = self._time_left(deadline)
+            await driver.updates.update(scheduler, queue, target, change, time_left, run=run)
 
         with self._span("update"):
             deadline = await self._begin_write(wait, reads=True)
@@ -220,7 +226,8 @@ class DurableBucket(Bucket[T]):
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
     ) -> int:
         ttl_ms = ttl_to_ms(ttl or self._ttl)
-        increment = DurableIncrement(self._prefix + encoded_key, amount, ttl_ms, ttl is None)
+        name = self._prefix + encoded_key
+        increment = DurableIncrement(name, amount, ttl_ms, keeps_expiry=ttl is None)
         with self._span("incr"):
             deadline = await self._begin_write(wait, reads=True)
             try:
@@ -228,11 +235,13 @@ class DurableBucket(Bucket[T]):
             except RejectedError as error:
                 if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
                     raise
+                # Raise what `update` would: a sum that can't be encoded is a `TypeError` there.
                 kind = TypeError if error.reason == OVERFLOW else RejectedError
                 raise kind(f"bucket {self.name!r}, key {key!r}: {error}") from None
             assert isinstance(result, DurableCounted)
             if result.total is not None:
                 return result.total
+            # The key is contended, so the state machine has added nothing.
             return await in_node(self._increment_in_turn(key, amount, ttl, deadline))
 
     async def _increment_in_turn(
@@ -263,7 +272,9 @@ class DurableBucket(Bucket[T]):
             self._store.watching(self.name, self._prefix + key) as changed,
             suppress(UnavailableError),
         ):
-            if watched_state(await self._read(key, False, self._timeout)) == watched_state(known):
+            # Read again now that the watch is registered, because it reports only later changes.
+            current = await self._read(key, consistency_one=False, wait=self._timeout)
+            if watched_state(current) == watched_state(known):
                 await changed.wait()
         return b""
 
@@ -299,11 +310,9 @@ class _DurableUpdateTarget:
 
     async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
         assert after is not None
-        ttl = (
-            None
-            if before is not None and expiry_of(after) == expiry_of(before)
-            else expiry_of(after)
-        )
+        ttl: int | None = expiry_of(after)
+        if before is not None and ttl == expiry_of(before):
+            ttl = None  # Rewriting the TTL would extend it by the time that the update took.
         items = ((self._name, value_of(after)),)
         write = DurableWrite(items, ttl, version_of(before), is_update=True)
         await _commit(self._store, write, deadline)
@@ -326,4 +335,5 @@ async def _commit(store: DurableStore, write: DurableWrite, deadline: float) -> 
     if isinstance(result, DurableConflict):
         raise conflict(version_to_int(write.condition or b""), version_to_int(result.found))
     assert isinstance(result, DurableWritten)
-    return [version_to_int(version_bytes(result.revision, n)) for n in range(len(write.items))]
+    positions = range(len(write.items))
+    return [version_to_int(version_bytes(result.revision, position)) for position in positions]

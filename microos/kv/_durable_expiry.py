@@ -118,10 +118,15 @@ class DurableExpiry:
 
     def _is_any_undecided(self, names: Sequence[bytes]) -> bool:
         next_expiry = self._state_machine.next_expiry
-        if next_expiry is None or (self._is_synchronized() and self._now() < next_expiry):
+        if next_expiry is None:
             return False
-        entries = filter(None, map(self._state_machine.get, names))
-        return any(expiry_of(entry) and self._time_left(entry) <= 0 for entry in entries)
+        if self._is_synchronized() and self._now() < next_expiry:
+            return False  # No key at all is due.
+        for name in names:
+            entry = self._state_machine.get(name)
+            if entry is not None and expiry_of(entry) and self._time_left(entry) <= 0:
+                return True
+        return False
 
     def _time_left(self, entry: bytes) -> int:
         """Return the milliseconds for which an entry from the state machine is certain to live."""
@@ -147,7 +152,7 @@ class DurableExpiry:
     def _current_term(self) -> EpochTerm:
         group = self._kernel.log.member_group
         if group is None:
-            return 0, -1
+            return 0, -1  # No term has this number, so the clock never appears to be running.
         return group.state_machines.epoch, group.consensus.raft.term
 
     # Commands.
@@ -197,12 +202,14 @@ class DurableExpiry:
     def _needs_reading(self) -> bool:
         if not self._is_running():
             return False
-        recorded = self._state_machine.clock.offsets.get(self._kernel.node_id)
-        if recorded is None or not self._is_synchronized():
+        recorded_offset = self._state_machine.clock.offsets.get(self._kernel.node_id)
+        if recorded_offset is None or not self._is_synchronized():
             return True
-        return abs(self._clock.wall() * 1000.0 - self._now() - recorded) >= WALL_STEP_MIN
+        offset = self._clock.wall() * 1000.0 - self._now()
+        return abs(offset - recorded_offset) >= WALL_STEP_MIN
 
     def _next_tick(self) -> float:
+        """Return when this node should submit a `DurableTick`, in seconds on its own clock."""
         if not self._kernel.log.leads():
             return inf
         if self._state_machine.quota != self._settings.durable_quota:

@@ -189,22 +189,23 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         self._entries = entries = dict(zip(state.names, state.entries, strict=False))
         self._names: Any = SortedList(entries)
         self._expiries: Any = SortedList(
-            (end, name) for name, entry in entries.items() if (end := expiry_of(entry))
+            (expiry_of(entry), name) for name, entry in entries.items() if expiry_of(entry)
         )
+        """The expiry time and name of each key that has a TTL, earliest first."""
         self.size = sum(map(cost_of, entries, entries.values()))
         """The number of bytes that count against the quota."""
 
     def dump(self) -> _DurableSnapshot:
         return _DurableSnapshot(
-            self.revision,
-            self._log_time,
-            self.clock.time,
-            self.quota,
-            list(self._entries),
-            list(self._entries.values()),
-            self.clock.term,
-            list(self.clock.offsets.items()),
-            list(self.contended.items()),
+            revision=self.revision,
+            log_time=self._log_time,
+            clock=self.clock.time,
+            quota=self.quota,
+            names=list(self._entries),
+            entries=list(self._entries.values()),
+            clock_term=self.clock.term,
+            wall_offsets=list(self.clock.offsets.items()),
+            contended=list(self.contended.items()),
         )
 
     def authorize(self, command: Command, access: Authorizer) -> None:
@@ -222,21 +223,28 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
+        # Every command advances the clock by the log time that has passed since the previous one.
+        # The log times of different epochs can't be compared.
         log_time = stamp.time // 1000
-        if unpack_position(self.revision)[0] == stamp.epoch:
+        previous_epoch, _ = unpack_position(self.revision)
+        if previous_epoch == stamp.epoch:
             self.clock.time += max(0, log_time - self._log_time)
         self.revision = pack_position(stamp.epoch, stamp.index)
         self._log_time = log_time
+
         if isinstance(command, (DurableWrite, DurableIncrement)):
             is_accepted = self._may_write(command, stamp)
             if not is_accepted:
                 events.append(TtlClockPaused())
         else:
             is_accepted = self._apply_to_clock(command, stamp)
+
+        # This comes after `_apply_to_clock`, because resuming the clock can make keys expire.
         touched = self._remove_expired()
         self._forget_old_conflicts()
         if isinstance(command, DurableTick):
             self.quota = command.quota
+
         try:
             if not is_accepted:
                 return TtlClockPaused()
@@ -252,7 +260,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         """Return False if the write's outcome could depend on a clock that is still paused."""
         if isinstance(write, DurableWrite) and not write.requires_running_clock:
             return True
-        return not (write.ttl or self._expiries) or self.clock.is_running(stamp)
+        depends_on_time = write.ttl or self._expiries
+        return not depends_on_time or self.clock.is_running(stamp)
 
     def _apply_to_clock(self, command: Command, stamp: CommandStamp) -> bool:
         """Apply a command's effect on the clock, and return False if it is out of date."""
@@ -267,8 +276,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
     def _remove_expired(self) -> list[bytes]:
         removed: list[bytes] = []
         while self._expiries and len(removed) < EXPIRED_MAX:
-            end, name = self._expiries[0]
-            if end > self.clock.time:
+            expiry, name = self._expiries[0]
+            if expiry > self.clock.time:
                 break
             self._replace(name, None)
             removed.append(name)
@@ -286,13 +295,14 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             return DurableCounted(None)
         current = self.get(increment.name)
         try:
-            total = increment.amount + (_decode_integer(value_of(current)) if current else 0)
+            count = 0 if current is None else _decode_integer(value_of(current))
         except DECODE_ERRORS:
             # Results are replicated, so this must not quote msgspec, whose messages may change.
             raise RejectedError(
                 "the stored value is not a valid int; open the bucket with a compatible value type",
                 reason=NOT_AN_INTEGER,
             ) from None
+        total = increment.amount + count
         if total not in COUNTER_RANGE:
             raise RejectedError("the result is out of the 64-bit range", reason=OVERFLOW)
         keeps_ttl = increment.keeps_expiry and current is not None and expiry_of(current)
@@ -301,26 +311,31 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         return DurableCounted(total)
 
     def _write(self, write: DurableWrite, touched: list[bytes]) -> Result:
+        """Change all of the write's keys or none, and add them to `touched` unless it conflicts."""
         changes: dict[bytes, bytes | None] = {}
         for position, (name, value) in enumerate(write.items):
             current = self.get(name)
-            if write.condition not in (None, version_of(current)):
+            if write.condition is not None and write.condition != version_of(current):
                 if write.is_update:
-                    self.contended.pop(name, None)  # Keep the keys in order.
-                    self.contended[name] = self.clock.time + CONTENDED_FOR
+                    self._mark_contended(name)
                 return DurableConflict(version_of(current))
             if value is None:
                 changes[name] = None
                 continue
-            kept_ttl = 0 if current is None else expiry_of(current)
-            ttl = kept_ttl if write.ttl is None else write.ttl
-            end = min(self.clock.time + ttl, EXPIRY_MAX) if ttl else 0
+            remaining_ttl = 0 if current is None else expiry_of(current)
+            ttl = remaining_ttl if write.ttl is None else write.ttl
+            expiry = min(self.clock.time + ttl, EXPIRY_MAX) if ttl else 0
             version = version_bytes(self.revision, position)
-            changes[name] = pack_entry(version, expiry=end, flags=0, value=value)
+            changes[name] = pack_entry(version, expiry=expiry, flags=0, value=value)
+
         # Touching a key ends the current turn of its updates. A conflict must not do that, because
         # the turn is then another update's, which would in turn conflict with the next one.
         touched += changes
-        growth = sum(_cost(n, new) - _cost(n, self._entries.get(n)) for n, new in changes.items())
+
+        growth = 0
+        for name, entry in changes.items():
+            growth += _cost(name, entry) - _cost(name, self._entries.get(name))
+        # A write that needs no more room always succeeds, even if the quota has been lowered.
         if growth > 0 and self.size + growth > self.quota:
             raise LimitError(
                 f"durable bucket quota exceeded: {self.size} of {self.quota} bytes are in use and "
@@ -331,6 +346,10 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         for name, entry in changes.items():
             self._replace(name, entry)
         return DurableWritten(self.revision)
+
+    def _mark_contended(self, name: bytes) -> None:
+        self.contended.pop(name, None)  # Reinserting the key keeps the earliest one first.
+        self.contended[name] = self.clock.time + CONTENDED_FOR
 
     def _replace(self, name: bytes, new: bytes | None) -> None:
         old = self._entries.get(name)
@@ -353,13 +372,18 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
     @property
     def next_expiry(self) -> int | None:
         """The time at which the next key expires, in milliseconds on `clock`."""
-        return self._expiries[0][0] if self._expiries else None
+        if not self._expiries:
+            return None
+        expiry, _ = self._expiries[0]
+        return int(expiry)
 
     def get(self, name: bytes) -> bytes | None:
         """Return a key's entry with its remaining TTL, or None if the key doesn't exist."""
         entry = self._entries.get(name)
-        entry = entry and to_wire(entry, self.clock.time)
-        return None if entry is None or is_tombstone(entry) else entry
+        if entry is None:
+            return None
+        entry = to_wire(entry, self.clock.time)  # This turns an expired entry into a tombstone.
+        return None if is_tombstone(entry) else entry
 
     def scan(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:
         """Return up to `count` key names that start with `prefix` and sort after `after`."""
@@ -368,12 +392,16 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
 
     def buckets(self) -> list[bytes]:
         """Return the sorted names of the non-empty buckets."""
-        found: list[bytes] = []
+        buckets: list[bytes] = []
         after = b""
-        while len(found) < limits.KV_DURABLE_BUCKETS_MAX and (names := self.scan(b"", after, 1)):
-            found.append(names[0].partition(SEPARATOR)[0])
-            after = found[-1] + b"\1"
-        return found
+        while len(buckets) < limits.KV_DURABLE_BUCKETS_MAX:
+            names = self.scan(b"", after, count=1)
+            if not names:
+                break
+            bucket, _, _ = names[0].partition(SEPARATOR)
+            buckets.append(bucket)
+            after = bucket + b"\1"  # The separator is 0, so this skips the bucket's other keys.
+        return buckets
 
     def check(self) -> None:
         entries = self._entries
@@ -411,7 +439,9 @@ class DurableNames(TypedStateMachine[DeclareDurableBucket, DurableWritten, list[
 
     def projection(self, access: Authorizer) -> list[str]:
         may_see = access.may_see
-        return [n for n in self.dump() if may_see("kv.read", n) or may_see("kv.write", n)]
+        return [
+            name for name in self.dump() if may_see("kv.read", name) or may_see("kv.write", name)
+        ]
 
     def execute(
         self,

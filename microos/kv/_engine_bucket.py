@@ -43,15 +43,8 @@ from microos.errors import (
     UncertainError,
 )
 from microos.kv._backend import COUNTER_MAX, BackendResult
-from microos.kv._bucket import (
-    Bucket,
-    BucketOptions,
-    BulkWrite,
-    batches,
-    bulk_operation_of,
-    is_visible,
-    require_access,
-)
+from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
+from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
 from microos.kv._driver import StoreDriver
 from microos.kv._engine_client import (
     EngineClient,
@@ -105,25 +98,35 @@ class BucketEngines:
         self.kernel = kernel
         self.driver = driver
         self._has_reported_near_cache = False
-        settings, through_gateway = kernel.settings.kv, GatewayEngineClient(kernel, self._serve)
-        items = [item.partition("=") for item in settings.backends]
-        items.sort(key=lambda item: ("*" in item[0], -len(item[0].replace("*", ""))))
-        routes = [(f"kv.backends[{pattern!r}]", pattern, url) for pattern, _, url in items]
+        self._through_gateway = GatewayEngineClient(kernel, self._serve)
+        self._clients_by_url: dict[str, EngineClient] = {}
         self._routes: list[tuple[str, EngineClient | GatewayEngineClient | None]] = []
-        clients: dict[str, EngineClient] = {}
-        for setting, pattern, url in [*routes, ("kv.backend", "*", settings.backend or "cluster")]:
-            engine_client: EngineClient | GatewayEngineClient | None = (
-                None if url == "cluster" else through_gateway
-            )
-            if engine_client is not None and not kernel.local.is_untrusted:
-                if url == "member":
-                    problem = "only an untrusted client goes through a member; give the URL"
-                    raise SettingsError([f"{setting}: {problem}"])
-                engine_client = clients[url] = clients.get(url) or EngineClient(
-                    kernel, setting, url
-                )
-                kernel.engines.add(setting, url, engine_client.backend.ping)
-            self._routes.append((pattern.replace("[", "[[]").replace("?", "[?]"), engine_client))
+        """Each `fnmatch` pattern and its engine client, with the most specific pattern first."""
+
+        settings = kernel.settings.kv
+        for assignment in sorted(settings.backends, key=_precedence):
+            pattern, _, url = assignment.partition("=")
+            self._add_route(f"kv.backends[{pattern!r}]", pattern, url)
+        self._add_route("kv.backend", "*", settings.backend or "cluster")
+
+    def _add_route(self, setting: str, pattern: str, url: str) -> None:
+        # Only `*` is a wildcard in the settings, so escape the others that `fnmatch` knows.
+        escaped = pattern.replace("[", "[[]").replace("?", "[?]")
+        self._routes.append((escaped, self._client_for_url(setting, url)))
+
+    def _client_for_url(self, setting: str, url: str) -> EngineClient | GatewayEngineClient | None:
+        if url == "cluster":
+            return None
+        if self.kernel.local.is_untrusted:
+            return self._through_gateway  # It never connects to an engine, even if it has a URL.
+        if url == "member":
+            problem = "only an untrusted client goes through a member; give the URL"
+            raise SettingsError([f"{setting}: {problem}"])
+        if url not in self._clients_by_url:
+            self._clients_by_url[url] = EngineClient(self.kernel, setting, url)
+        engine_client = self._clients_by_url[url]
+        self.kernel.engines.add(setting, url, engine_client.backend.ping)
+        return engine_client
 
     def engine_client_of(self, bucket: str) -> EngineClient | GatewayEngineClient | None:
         """Return the client of the engine that stores a bucket, or None if the cluster does."""
@@ -138,7 +141,8 @@ class BucketEngines:
 
     def require_embedded(self, bucket: str) -> None:
         """Reject an untrusted client that looks for an external bucket in the cluster."""
-        if (acting := actor.get()) is not None and acting.client and self.is_external(bucket):
+        caller = actor.get()
+        if caller is not None and caller.client and self.is_external(bucket):
             raise UnauthorizedError(  # Clients retry other errors on the next member.
                 f"the members store bucket {bucket!r} on an external engine; give this client the "
                 "same kv.backend and kv.backends settings, with `member` in place of each URL",
@@ -166,41 +170,31 @@ class BucketEngines:
             problems: If given, skip each engine that fails, and append its error to this list. Each
                 engine then gets a share of `wait`, so that a hung one leaves time for the others.
         """
-        request = EngineScan("", False, b"", b"", limits.KV_ENGINE_GATEWAY_PAGE)
-        found: list[str] = []
-        clients = dict.fromkeys(
-            engine_client for _, engine_client in self._routes if engine_client is not None
+        request = EngineScan(
+            bucket="", is_durable=False, prefix=b"", after=b"", limit=limits.KV_ENGINE_GATEWAY_PAGE
         )
-        for engine_client in clients:
-            share = wait if problems is None else wait / (len(clients) + 1)
+        engine_clients = dict.fromkeys(client for _, client in self._routes if client is not None)
+        wait_per_engine = wait if problems is None else wait / (len(engine_clients) + 1)
+        buckets: list[str] = []
+        for engine_client in engine_clients:
             try:
-                keys = _checked(await engine_client.run(None, request, share))
+                encoded_names = _checked(await engine_client.run(None, request, wait_per_engine))
             except MicroosError as error:
                 if problems is None:
                     raise
                 problems.append(str(error))
-            else:
-                names = [key.decode(errors="replace") for key in keys]
-                found += [name for name in names if self.engine_client_of(name) is engine_client]
-        return [name for name in found if is_visible(self.kernel.access, name)]
+                continue
+            names = [name.decode(errors="replace") for name in encoded_names]
+            # An engine may still hold the keys of a bucket that the settings now put elsewhere.
+            buckets += [name for name in names if self.engine_client_of(name) is engine_client]
+        return [name for name in buckets if is_visible(self.kernel.access, name)]
 
     async def _serve(self, request: EngineRequest, wait: float) -> GatewayResults:
         """Run an untrusted client's request. The client is the current actor."""
         try:
             if isinstance(request, EngineScan) and not request.bucket:
                 return [name.encode() for name in await self.find_buckets(wait)]
-            if not request.bucket or "\0" in request.bucket:
-                raise RemoteProtocolError(f"invalid bucket name {request.bucket!r}")
-            if isinstance(request, EngineWrite):
-                require_access(self.kernel.access, "kv.write", request.bucket)
-            if not isinstance(request, EngineWrite) or request.amount is not None:
-                require_access(self.kernel.access, "kv.read", request.bucket)
-            if (engine_client := self.engine_client_of(request.bucket)) is None:
-                raise RejectedError(
-                    f"the members store bucket {request.bucket!r} in the cluster; correct this "
-                    "client's kv.backend and kv.backends settings",
-                    reason="bucket_kind",
-                )
+            engine_client = self._authorize(request)
             if isinstance(request, EngineRead):
                 request = msgspec.structs.replace(request, keys=request.keys[: limits.KV_BATCH_MAX])
             results = await engine_client.run(None, request, wait)
@@ -208,19 +202,53 @@ class BucketEngines:
             if error.reason == "stopped":
                 raise
             # Raising would make the client retry on each member, as if this one had failed.
-            results = [error] * (len(request.values) if isinstance(request, EngineWrite) else 1)
-        packed: GatewayResults = []
-        size = 0
-        for result in results:
-            if isinstance(result, MicroosError):
-                found = cast(int, result.facts.get("version", 0)).to_bytes(VERSION_SIZE)
-                name = public_error_name(result)
-                packed.append(GatewayFailure(name, str(result), result.reason, found))
-            else:
-                packed.append(result)
-                if (size := size + len(result or b"")) > limits.KV_BULK_BYTES:
-                    break  # The client asks for the remaining keys again.
-        return packed
+            result_count = len(request.values) if isinstance(request, EngineWrite) else 1
+            results = [error] * result_count
+        return _pack_results(results)
+
+    def _authorize(self, request: EngineRequest) -> EngineClient | GatewayEngineClient:
+        """Check an untrusted client's request, and return the engine client that should run it."""
+        if not request.bucket or "\0" in request.bucket:
+            raise RemoteProtocolError(f"invalid bucket name {request.bucket!r}")
+        if isinstance(request, EngineWrite):
+            require_access(self.kernel.access, "kv.write", request.bucket)
+            if request.amount is not None:  # The result of an increment reveals the value.
+                require_access(self.kernel.access, "kv.read", request.bucket)
+        else:
+            require_access(self.kernel.access, "kv.read", request.bucket)
+
+        engine_client = self.engine_client_of(request.bucket)
+        if engine_client is None:
+            raise RejectedError(
+                f"the members store bucket {request.bucket!r} in the cluster; correct this "
+                "client's kv.backend and kv.backends settings",
+                reason="bucket_kind",
+            )
+        return engine_client
+
+
+def _precedence(assignment: str) -> tuple[bool, int]:
+    """Order `PATTERN=URL` items: exact names first, and then the patterns with the most text."""
+    pattern, _, _ = assignment.partition("=")
+    literal_length = len(pattern.replace("*", ""))
+    return "*" in pattern, -literal_length
+
+
+def _pack_results(results: list[BackendResult]) -> GatewayResults:
+    """Convert results for an untrusted client, stopping once the response is large enough."""
+    packed: GatewayResults = []
+    size = 0
+    for result in results:
+        if isinstance(result, MicroosError):
+            version = cast(int, result.facts.get("version", 0)).to_bytes(VERSION_SIZE)
+            name = public_error_name(result)
+            packed.append(GatewayFailure(name, str(result), result.reason, version))
+            continue
+        packed.append(result)
+        size += len(result or b"")
+        if size > limits.KV_BULK_BYTES:
+            break  # The client asks for the remaining keys again.
+    return packed
 
 
 class GatewayEngineClient:
@@ -240,12 +268,16 @@ class GatewayEngineClient:
     async def run(
         self, path: DataPath | None, request: EngineRequest, wait: float
     ) -> list[BackendResult]:
-        call = (self._reads if isinstance(request, EngineRead) else self._others).run(request, wait)
+        operation = self._reads if isinstance(request, EngineRead) else self._others
+        call = operation.run(request, wait)
+        if path is not None:
+            call = path.scheduler.in_node(call)
         try:
-            results: GatewayResults = await (call if path is None else path.scheduler.in_node(call))
+            results: GatewayResults = await call
         except UncertainError as error:
             if isinstance(request, EngineWrite):
                 raise
+            # A scan changes nothing, so it is safe to retry however far it got.
             raise UnavailableError(f"the member didn't finish the scan: {error}") from error
         return [
             _error_of(request, each) if isinstance(each, GatewayFailure) else each
@@ -307,7 +339,9 @@ class EngineBucket(Bucket[T]):
     ) -> list[Any]:
         with self._span(operation):
             results = await self._engine_client.run(path, request, wait)
-            return results if operation in ("put_many", "delete_many") else _checked(results)
+            if operation in ("put_many", "delete_many"):
+                return results  # These report each key's error separately.
+            return _checked(results)
 
     def _write_request(
         self,
@@ -315,8 +349,9 @@ class EngineBucket(Bucket[T]):
         ttl_ms: int | None,
         condition: bytes | None = None,
     ) -> EngineWrite:
-        is_durable, is_evictable = self._is_durable, self._is_evictable
-        return EngineWrite(self.name, is_durable, values, ttl_ms, condition, is_evictable)
+        return EngineWrite(
+            self.name, self._is_durable, values, ttl_ms, condition, self._is_evictable
+        )
 
     @in_caller
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
@@ -331,7 +366,9 @@ class EngineBucket(Bucket[T]):
     ) -> Sequence[bytes | None]:
         self._check("kv.read")
         entries: list[bytes | None] = []
-        while batch := keys[len(entries) : len(entries) + self._engine_client.read_max]:
+        while len(entries) < len(keys):
+            # A member may truncate its response, so start at the first key without an entry.
+            batch = keys[len(entries) : len(entries) + self._engine_client.read_max]
             request = EngineRead(self.name, self._is_durable, batch)
             entries += await self._run("get_many", request, wait)
         return entries
@@ -356,8 +393,9 @@ class EngineBucket(Bucket[T]):
             )
         required = None if condition is None else condition.to_bytes(VERSION_SIZE)
         request = self._write_request(((key, value),), ttl_ms, required)
-        (written,) = await self._run("delete" if value is None else "put", request, wait)
-        return version_to_int(written)
+        operation = "delete" if value is None else "put"
+        (new_version,) = await self._run(operation, request, wait)
+        return version_to_int(new_version)
 
     @in_caller
     async def _write_all(
@@ -379,15 +417,16 @@ class EngineBucket(Bucket[T]):
     ) -> None:
         self._check("kv.write")
         self._check("kv.read")
-        driver, deadline = self._driver, self._driver.deadline_after(wait)
+        driver = self._driver
+        deadline = driver.deadline_after(wait)
         # Updates share a write only if that write suits them all.
         queue = (self.name, key, self._is_durable, self._is_evictable)
 
         async def update(path: DataPath | None) -> None:
             scheduler = driver.scheduler if path is None else path.scheduler
             target = _EngineUpdateTarget(self, path, key)
-            left = deadline - driver.deadline_after(0.0)
-            await driver.updates.update(scheduler, queue, target, change, left, run=run)
+            time_left = deadline - self._now()
+            await driver.updates.update(scheduler, queue, target, change, time_left, run=run)
 
         # A thread that ran the application's function itself couldn't give up at the deadline.
         await self._kernel.paths.run(update, needs_loop=run is not run_inline)
@@ -406,7 +445,7 @@ class EngineBucket(Bucket[T]):
         request = msgspec.structs.replace(request, amount=amount, keeps_expiry=ttl is None)
         (total,) = await self._run("incr", request, wait)
         counters = cast("Bucket[int]", self)
-        if total is None:
+        if total is None:  # The stored value is not an integer that the engine can add to.
             return await counters._update(key, lambda n: n + amount, 0, ttl, wait, run_inline)
         return counters._decode_value(key, total)
 
@@ -451,7 +490,7 @@ class _EngineUpdateTarget:
     key: bytes
 
     async def _run(self, request: EngineRequest, deadline: float) -> bytes | None:
-        wait = max(0.0, deadline - self.bucket._driver.deadline_after(0.0))
+        wait = max(0.0, deadline - self.bucket._now())
         results = await self.bucket._run_on_path(self.path, "update", request, wait)
         return cast("bytes | None", results[0])
 

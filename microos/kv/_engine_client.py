@@ -33,7 +33,7 @@ from microos._base import limits
 from microos._base.extras import missing_extra
 from microos._cluster.calls.data_path import DataPath
 from microos._cluster.kernel import Kernel
-from microos._execution.scheduler import Waiter
+from microos._execution.scheduler import Scheduler, Waiter
 from microos.errors import (
     MicroosError,
     OverloadedError,
@@ -164,11 +164,12 @@ class EngineClient:
         self, path: DataPath | None, request: EngineRequest, wait: float
     ) -> list[BackendResult]:
         """Run a request from a data path or the node's thread, and return each key's result."""
-        kernel, backend = self._kernel, self.backend
+        kernel = self._kernel
+        backend = self.backend
         kernel.tasks.portal.check_process()
         if self._is_closed:
             raise stopped_error()
-        if request.is_durable and backend.volatility != "":
+        if request.is_durable and backend.volatility != "":  # None means that it is unverified.
             raise self._volatile_error(request.bucket)
         if backend.evicts and not backend.accepts_eviction and isinstance(request, EngineWrite):
             self._require_evictable(request)
@@ -177,8 +178,16 @@ class EngineClient:
             raise OverloadedError(
                 f"too many operations are waiting for {self._setting}; reduce concurrency"
             )
-        scheduler = kernel.calls.scheduler if path is None else path.scheduler
-        post = kernel.tasks.portal.post if path is None else scheduler.call_threadsafe
+
+        # The worker uses `post` to deliver the results in the thread that the caller waits in.
+        scheduler: Scheduler
+        post: Callable[[Callable[[], object]], None]
+        if path is None:
+            scheduler = kernel.calls.scheduler
+            post = kernel.tasks.portal.post
+        else:
+            scheduler = path.scheduler
+            post = scheduler.call_threadsafe
         job = _Job(request, scheduler.waiter(), post)
         cancel_timer = scheduler.call_at(scheduler.now() + wait, partial(self._expire, job, wait))
         queue.put(job)
@@ -194,8 +203,11 @@ class EngineClient:
         text = f"{self._setting} didn't respond within {wait:.3g} s"
         if job.request.bucket:
             text = f"bucket {job.request.bucket!r}: {text}"
-        error: MicroosError = UnavailableError(f"{text}; check the server, or allow more time")
-        if not job.abandon() and isinstance(job.request, EngineWrite):
+        is_unsent = job.abandon()
+        error: MicroosError
+        if is_unsent or not isinstance(job.request, EngineWrite):
+            error = UnavailableError(f"{text}; check the server, or allow more time")
+        else:
             error = UncertainError(f"{text}; the write may still be applied, so read the key")
         job.waiter.settle(error)
 
@@ -214,9 +226,10 @@ class EngineClient:
 
     def _require_evictable(self, request: EngineWrite) -> None:
         """Reject a write whose value must not be evicted. Deleting keys is always safe."""
-        if not request.is_evictable and (
-            request.amount is not None or any(value is not None for _, value in request.values)
-        ):
+        if request.is_evictable:
+            return
+        is_increment = request.amount is not None
+        if is_increment or any(value is not None for _, value in request.values):
             raise RejectedError(
                 f"bucket {request.bucket!r} wasn't opened with evict=True, but {self._setting} "
                 "evicts values when it is full. Set `maxmemory-policy noeviction` in Redis, start "
@@ -233,16 +246,17 @@ class EngineClient:
         while job is not None:
             ends: list[tuple[_Job, int]] = []
             operations: list[BackendOperation] = []
+            # Add the jobs that are already queued to the batch, without waiting for more.
             with suppress(Empty):
                 while job is not None:
-                    if job.claim():
+                    if job.claim():  # Otherwise its caller has given up, and it mustn't be sent.
                         operations += _operations_of(job.request, random)
                         ends.append((job, len(operations)))
                     if len(operations) >= limits.KV_BULK_KEYS:
                         break
                     job = self._jobs.get_nowait()
             self._execute(operations, ends)
-            if job is not None:
+            if job is not None:  # Taking a second None would leave another worker without one.
                 job = self._jobs.get()
         self.backend.close()
 
@@ -251,7 +265,11 @@ class EngineClient:
         try:
             results = self.backend.execute(operations)
         except Exception as error:  # A bug in the client library must not kill the worker.
-            results = [self._internal_error(error, isinstance(each, bytes)) for each in operations]
+            results = [
+                self._internal_error(error, is_read=isinstance(operation, bytes))
+                for operation in operations
+            ]
+        # Group the outcomes by their callers' threads, so that each is woken only once.
         finished: dict[Any, list[tuple[_Job, object]]] = {}
         start = 0
         for job, end in ends:
@@ -277,30 +295,36 @@ class EngineClient:
     def _scan(self, job: _Job) -> list[bytes]:
         """Return a page of keys. Engines list keys in no order, so each page takes a full pass."""
         request: EngineScan = job.request
-        head = _prefix_of(request.bucket)
-        found: set[bytes] = set()
-        for names in self.backend.scan(head + request.prefix):
+        bucket_prefix = _prefix_of(request.bucket)
+        candidates: set[bytes] = set()
+        for names in self.backend.scan(bucket_prefix + request.prefix):
             if job.is_abandoned:
                 break
-            found.update(key for name in names if (key := name[len(head) :]) > request.after)
-            if len(found) > 2 * request.limit:
-                found = set(sorted(found)[: request.limit])
-        return sorted(found)[: request.limit]
+            keys = (name[len(bucket_prefix) :] for name in names)
+            candidates.update(key for key in keys if key > request.after)
+            # Only the lowest keys can be on the page. Dropping the others bounds memory usage.
+            if len(candidates) > 2 * request.limit:
+                candidates = set(sorted(candidates)[: request.limit])
+        return sorted(candidates)[: request.limit]
 
     def _list_buckets(self) -> list[bytes]:
         """Finish the pass even if the caller gives up, so that the next caller can reuse it."""
-        (buckets, expiry), started = self._listing, time.monotonic()
-        if started < expiry:
-            return buckets
-        found: set[bytes] = set()
+        last_listing, reusable_until = self._listing
+        started_at = time.monotonic()
+        if started_at < reusable_until:
+            return last_listing
+
+        quoted_buckets: set[bytes] = set()
         for names in self.backend.scan(b""):
             if self._is_closed:
                 raise stopped_error()
-            if len(found) < limits.KV_ENGINE_GATEWAY_PAGE:
-                found.update(name.partition(b":")[0] for name in names)
-        buckets = [unquote_to_bytes(name) for name in found]
-        if (duration := time.monotonic() - started) > SLOW_LISTING:
-            self._listing = buckets, time.monotonic() + LISTING_REUSE * duration
+            if len(quoted_buckets) < limits.KV_ENGINE_GATEWAY_PAGE:
+                quoted_buckets.update(name.partition(b":")[0] for name in names)
+        buckets = [unquote_to_bytes(bucket) for bucket in quoted_buckets]
+
+        duration = time.monotonic() - started_at
+        if duration > SLOW_LISTING:
+            self._listing = (buckets, time.monotonic() + LISTING_REUSE * duration)
         return buckets
 
     def _internal_error(self, error: Exception, is_read: bool) -> MicroosError:
@@ -317,13 +341,13 @@ def _settle(outcomes: list[tuple[_Job, object]]) -> None:
 
 
 def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterator[BackendOperation]:
-    head = _prefix_of(request.bucket)
+    bucket_prefix = _prefix_of(request.bucket)
     if isinstance(request, EngineRead):
-        return (head + key for key in request.keys)
+        return (bucket_prefix + key for key in request.keys)
     stamp = (time.time_ns() // 1000).to_bytes(8)
     options = request.ttl_ms, request.condition, request.amount, request.keeps_expiry
     return (
-        BackendWrite(head + key, value, stamp + random.randbytes(8), *options)
+        BackendWrite(bucket_prefix + key, value, stamp + random.randbytes(8), *options)
         for key, value in request.values
     )
 

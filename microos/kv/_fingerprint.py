@@ -34,7 +34,8 @@ from microos._base.exceptions import importable_name
 _BY_REPR = (float, complex, Decimal, date, timedelta, range)
 """Classes whose `repr` captures the entire value. A subclass's `repr` may not."""
 
-_SEQUENCES: tuple[Any, ...] = (list, tuple, deque)
+_COLLECTIONS = (list, tuple, deque, set, frozenset, OrderedDict, dict)
+"""`OrderedDict` precedes its base class, whose methods don't see that a key has been moved."""
 
 _BY_STR = (
     "fractions",
@@ -84,7 +85,8 @@ def _parts(value: Any) -> Iterator[str | bytes]:
     elif type(value).__module__ in _BY_STR:
         yield str(value)
     else:
-        contents, fields = _contents(value), _field_names(value)
+        contents = _contents(value)
+        fields = _field_names(value)
         if contents is None and fields is None:
             raise TypeError(
                 f"{type(value).__qualname__} objects are not supported; pass plain "
@@ -102,23 +104,14 @@ def _contents(value: Any) -> str | bytes | None:
         return bytes(memoryview(value))
     if isinstance(value, int):
         return hex(value)
+    # This must precede `_BY_REPR`, because a datetime is also a date.
     if isinstance(value, datetime | time):
-        base: Any = datetime if isinstance(value, datetime) else time
-        zone = getattr(value.tzinfo, "key", None) or value.tzname()
-        # Also include the subclass's `isoformat`, because pandas adds nanoseconds to it.
-        return f"{base.isoformat(value)} {value.isoformat()} {value.fold} {zone}"
+        return _time_contents(value)
     if isinstance(value, _BY_REPR):
-        return next(base for base in _BY_REPR if isinstance(value, base)).__repr__(value)
-    if isinstance(value, _SEQUENCES):
-        base = next(base for base in _SEQUENCES if isinstance(value, base))
-        limit = _digest(value.maxlen) if base is deque else b""
-        return limit + b"".join(map(_digest, base.__iter__(value)))
-    if isinstance(value, set | frozenset):
-        base = set if isinstance(value, set) else frozenset
-        return b"".join(sorted(map(_digest, base.__iter__(value))))
-    if isinstance(value, dict):
-        base = OrderedDict if isinstance(value, OrderedDict) else dict
-        return b"".join(map(_digest, base.items(value)))
+        text: str = _base_among(_BY_REPR, value).__repr__(value)
+        return text
+    if isinstance(value, _COLLECTIONS):
+        return _collection_contents(value)
     if isinstance(value, MappingProxyType):
         return _digest(gc.get_referents(value))  # The only way to access the wrapped mapping.
     if isinstance(value, UUID):
@@ -132,6 +125,33 @@ def _contents(value: Any) -> str | bytes | None:
     if hasattr(value, "get_secret_value"):
         return _digest(value.get_secret_value())
     return None
+
+
+def _time_contents(value: datetime | time) -> str:
+    base = _base_among((datetime, time), value)
+    zone = getattr(value.tzinfo, "key", None) or value.tzname()
+    # Also include the subclass's `isoformat`, because pandas adds nanoseconds to it.
+    return f"{base.isoformat(value)} {value.isoformat()} {value.fold} {zone}"
+
+
+def _collection_contents(value: Any) -> bytes:
+    base = _base_among(_COLLECTIONS, value)
+    if base in (OrderedDict, dict):
+        return b"".join(map(_digest, base.items(value)))
+    digests = map(_digest, base.__iter__(value))
+    if base in (set, frozenset):
+        return b"".join(sorted(digests))  # A set's own order differs from process to process.
+    if base is deque:
+        return _digest(value.maxlen) + b"".join(digests)
+    return b"".join(digests)
+
+
+def _base_among(classes: tuple[type, ...], value: object) -> Any:
+    """Return the first of `classes` that the value is an instance of."""
+    for base in classes:
+        if isinstance(value, base):
+            return base
+    raise AssertionError(f"{type(value)} is none of {classes}")
 
 
 def _field_names(value: Any) -> list[str] | None:
@@ -148,30 +168,33 @@ def _field_names(value: Any) -> list[str] | None:
 def _attributes(value: Any, fields: list[str]) -> list[tuple[str, Any]]:
     """Return the fields, slots and instance attributes of a value, sorted by name."""
     cls: type = type(value)
-    found = dict(getattr(value, "__dict__", ()))
+    attributes = dict(getattr(value, "__dict__", ()))
     for name in (*fields, *_slots(cls)):
         # SQLAlchemy removes expired fields from `__dict__`, and reloads them on access.
-        if name not in found and hasattr(value, name):
-            found[name] = getattr(value, name)
-    return [
-        (name, found[name])
-        for name in sorted(found)
-        if name in fields
-        or not (
-            name.startswith(("__", "_sa_"))  # `_sa_` is SQLAlchemy's internal state.
-            or isinstance(getattr(cls, name, None), cached_property)
-        )
-    ]
+        if name not in attributes and hasattr(value, name):
+            attributes[name] = getattr(value, name)
+    names = [name for name in sorted(attributes) if name in fields or not _is_incidental(cls, name)]
+    return [(name, attributes[name]) for name in names]
+
+
+def _is_incidental(cls: type, name: str) -> bool:
+    """Return whether an attribute is bookkeeping or a cache, rather than a part of the value."""
+    if name.startswith(("__", "_sa_")):  # `_sa_` is SQLAlchemy's internal state.
+        return True
+    return isinstance(getattr(cls, name, None), cached_property)
 
 
 @lru_cache(1024)
 def _slots(cls: type) -> list[str]:
-    return [
-        name
-        for base in cls.__mro__
+    """Return the names in the `__slots__` of a class and its bases."""
+    names = []
+    for base in cls.__mro__:
         # Skip pathlib and uuid classes, whose slots contain caches and metadata. Their values are
         # handled by `_contents`.
-        if base.__module__.partition(".")[0] not in ("pathlib", "uuid")
-        for name, member in vars(base).items()
-        if isinstance(member, MemberDescriptorType) and not name.startswith("__")
-    ]
+        package, _, _ = base.__module__.partition(".")
+        if package in ("pathlib", "uuid"):
+            continue
+        for name, member in vars(base).items():
+            if isinstance(member, MemberDescriptorType) and not name.startswith("__"):
+                names.append(name)
+    return names

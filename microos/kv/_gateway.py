@@ -126,7 +126,8 @@ class StoreGateway:
 
     def _admit(self, call: IncomingCall, count: int = 1) -> Callable[[], None]:
         """Count operations against their machine's limit, and return a function that ends them."""
-        load, machine = self._load, registered_id(call.caller)
+        load = self._load  # `_reset` replaces this, and a late `release` mustn't touch the new one.
+        machine = registered_id(call.caller)
         units = count + len(call.body) // limits.KV_OPERATION_BYTES
         if load.get(machine, 0) >= limits.KV_CLIENT_OPERATIONS_MAX:
             raise OverloadedError(
@@ -135,50 +136,58 @@ class StoreGateway:
         load[machine] = load.get(machine, 0) + units
 
         def release() -> None:
-            if left := load.pop(machine) - units:
-                load[machine] = left
+            load[machine] -= units
+            if not load[machine]:
+                del load[machine]
 
         return release
 
     # Reads, scans and unconditional writes.
 
     async def _delegate(self, request: DelegateRequest, call: IncomingCall) -> bytes:
-        deadline = self._driver.deadline_after(min(request.budget_ms, BUDGET_MAX_MS) / 1000.0)
-        if len(request.work) > 1 and not all(
-            isinstance(work, DelegatedGet | DelegatedPut) for work in request.work
-        ):
+        budget_ms = min(request.budget_ms, BUDGET_MAX_MS)
+        deadline = self._driver.deadline_after(budget_ms / 1000.0)
+        is_batchable = all(isinstance(work, DelegatedGet | DelegatedPut) for work in request.work)
+        if len(request.work) > 1 and not is_batchable:
             raise RemoteProtocolError("only gets and puts can be batched")
-        release, first = self._admit(call, len(request.work)), request.work[0]
+
+        first = request.work[0]
+        release = self._admit(call, len(request.work))
         try:
             if isinstance(first, DelegatedScan) and not first.prefix:
                 results = [await self._list_buckets(deadline)]
             else:
                 begin = [self._authorize(work, request, deadline) for work in request.work]
-                with on_behalf_of(None):
+                with on_behalf_of(None):  # From here on, this node acts in its own name.
                     results = await self._driver.execute(begin)
         finally:
             release()
         # The revision shows the client that this owner knows of any reset of the slots.
         revision = self._driver.core.ring.revision
-        return encode(DelegateResponse(ReplicaCode.OK, revision, 0, tuple(map(_pack, results))))
+        packed = tuple(map(_pack, results))
+        return encode(DelegateResponse(ReplicaCode.OK, revision, stamp=0, results=packed))
 
     async def _list_buckets(self, deadline: float) -> object:
         try:
             buckets = await find_buckets(self._driver, self._access, deadline)
         except MicroosError as error:
             return error
-        return ScanPage([name_of(bucket, b"") for bucket in buckets], True)
+        return ScanPage([name_of(bucket, b"") for bucket in buckets], is_last=True)
 
     def _authorize(
         self, work: DelegatedWork, request: DelegateRequest, deadline: float
     ) -> BeginOperation:
         """Return the function that starts an operation, or that raises its denial."""
         try:
-            return self._starter(work, consistency_one=request.consistency_one, deadline=deadline)
+            return self._starter(work, request.consistency_one, deadline)
         except MicroosError as error:
             return partial(_raise, error)
 
-    def _starter(self, work: DelegatedWork, **options: Any) -> BeginOperation:
+    def _starter(
+        self, work: DelegatedWork, consistency_one: bool, deadline: float
+    ) -> BeginOperation:
+        """Authorize one operation, and return the function that starts it."""
+        options: dict[str, Any] = {"consistency_one": consistency_one, "deadline": deadline}
         match work:
             case DelegatedGet(name):
                 slot = self._require(name, "kv.read")
@@ -188,50 +197,38 @@ class StoreGateway:
                 return lambda core, now: core.get_many(located, now=now, **options)
             case DelegatedPut(name, value, ttl_ms, is_evictable):
                 slot = self._require(name, "kv.write")
-                options |= {"ttl_ms": ttl_ms, "version": None, "flags": EVICTABLE * is_evictable}
+                flags = EVICTABLE if is_evictable else 0
+                options.update(ttl_ms=ttl_ms, version=None, flags=flags)
                 return lambda core, now: core.put(slot, name, value, now=now, **options)
             case DelegatedScan(prefix, after):
-                self._access.require("kv.read", bucket := bucket_of(prefix, is_prefix=True))
+                bucket = bucket_of(prefix, is_prefix=True)
+                self._access.require("kv.read", bucket)
                 self._require_embedded(bucket)
-                return lambda core, now: core.scan(
-                    prefix, after, deadline=options["deadline"], now=now
-                )
+                return lambda core, now: core.scan(prefix, after, deadline=deadline, now=now)
 
     # Conditional writes, updates and increments.
 
     async def _coordinate(
         self, request: CoordinateRequest | ForwardToCoordinator, call: IncomingCall
     ) -> bytes:
+        """Authorize a request for a key's coordinator, which the client may ask to be forwarded."""
         core = self._driver.core
         inner = request if isinstance(request, CoordinateRequest) else request.request
-        is_blind = inner.entry is not None and inner.increment is None
+        # A read returns the value, and an increment returns the sum.
+        reveals_value = inner.entry is None or inner.increment is not None
+        operations = ("kv.write", "kv.read") if reveals_value else ("kv.write",)
         try:
-            slot = self._require(inner.name, "kv.write", *(() if is_blind else ("kv.read",)))
+            slot = self._require(inner.name, *operations)
         except MicroosError as error:
-            failure = public_error_name(error), error.reason, str(error)
-            revision = core.ring.revision
-            return encode(CoordinateResponse(ReplicaCode.DENIED, revision, 0, b"", *failure))
-        if inner.id is None:
-            raise RemoteProtocolError("the request has no ID")
-        # Each of the client's data paths numbers its requests separately. Hashing the caller into
-        # the ID keeps the client from fetching or preempting the outcome of another node's request.
-        digest = blake2b(f"{call.caller} {inner.id[0]}".encode()).hexdigest()
-        origin = untrusted_node_id(digest, registered_id(call.caller))
-        inner = replace(
-            inner,
-            **_header(core),
-            slot=slot,
-            budget_ms=min(inner.budget_ms, BUDGET_MAX_MS),
-            entry=inner.entry and _conditional_entry(inner.entry),
-            id=(origin, *inner.id[1:]),
-        )
+            return encode(_denial(core, error))
+
+        rebuilt = _rebuild_request(core, inner, slot, call.caller)
         if isinstance(request, CoordinateRequest):
-            request = inner
-        elif is_untrusted(request.coordinator):
+            return await self._submit(rebuilt, call, self._admit(call))
+        if is_untrusted(request.coordinator):
             raise RemoteProtocolError("a client cannot be the coordinator of a key")
-        else:
-            request = replace(request, **_header(core), request=inner)
-        return await self._submit(request, call, self._admit(call))
+        forwarded = replace(request, **_header(core), request=rebuilt)
+        return await self._submit(forwarded, call, self._admit(call))
 
     async def _submit(
         self,
@@ -247,39 +244,55 @@ class StoreGateway:
             waiter.settle(encode(response))
 
         with on_behalf_of(None):
-            if (response := self._driver.serve(request, call.caller, respond)) is not None:
+            response = self._driver.serve(request, call.caller, respond)
+            if response is not None:  # Otherwise the driver calls `respond` later.
                 respond(response)
         return await waiter.wait(do_nothing)
 
     # Watches.
 
     async def _watch(self, request: WatchKeysRequest, call: IncomingCall) -> bytes:
+        """Add the keys that the client may read to its change stream, and decline the others."""
         core = self._driver.core
-        stream = None if request.is_new else core.change_stream(call.caller)
-        buckets = {} if stream is None else dict(stream.buckets)
-        requested = {name: bucket_of(name) for _, name in request.add}
-        for bucket in dict.fromkeys(requested.values()):
-            if len(buckets) < limits.KV_CLIENT_WATCHED_BUCKETS_MAX and self._may_read([bucket]):
-                buckets[bucket] = None
-        add = tuple((_slot_of(name), name) for name in requested if requested[name] in buckets)
+        old_stream = None if request.is_new else core.change_stream(call.caller)
+        covered = {} if old_stream is None else dict(old_stream.buckets)
+        bucket_by_name = {name: bucket_of(name) for _, name in request.add}
+        for bucket in dict.fromkeys(bucket_by_name.values()):
+            has_room = len(covered) < limits.KV_CLIENT_WATCHED_BUCKETS_MAX
+            if has_room and self._may_read([bucket]):
+                covered[bucket] = None
+
+        accepted = []
+        declined = []
+        for name, bucket in bucket_by_name.items():
+            if bucket in covered:
+                accepted.append((_slot_of(name), name))
+            else:
+                declined.append(name)
+
         with on_behalf_of(None):
-            request = replace(request, **_header(core), add=add)
-            response = self._driver.serve(request, call.caller, do_nothing)
+            rebuilt = replace(request, **_header(core), add=tuple(accepted))
+            response = self._driver.serve(rebuilt, call.caller, do_nothing)
         assert isinstance(response, KeyChangesResponse)
-        if (stream := core.change_stream(call.caller)) is not None:
-            stream.buckets |= buckets
-        declined = tuple(name for name in requested if requested[name] not in buckets)
-        return encode(replace(response, declined=declined))
+        # The request may have opened a new stream. `_poll` authorizes its buckets again each time.
+        stream = core.change_stream(call.caller)
+        if stream is not None:
+            stream.buckets |= covered
+        return encode(replace(response, declined=tuple(declined)))
 
     async def _poll(self, request: PollKeysRequest, call: IncomingCall) -> bytes:
         core = self._driver.core
         stream = core.change_stream(call.caller)
         body = await self._submit(replace(request, **_header(core)), call)
-        with on_behalf_of(await self._kernel.gateway.authenticate(call)):
+        # Authorize only now, because the policy or the token may have changed during the wait.
+        caller = await self._kernel.gateway.authenticate(call)
+        with on_behalf_of(caller):
             if stream is None or self._may_read(stream.buckets):
                 return body
         # The client reopens the stream, and its unreadable keys are then declined.
-        reopen = WatchKeysRequest(core.me.boot, 0, 0, 0, True, (), ())
+        reopen = WatchKeysRequest(
+            core.me.boot, revision=0, stamp=0, stream=0, is_new=True, add=(), remove=()
+        )
         with on_behalf_of(None):
             self._driver.serve(reopen, call.caller, do_nothing)
         raise UnauthorizedError("the change stream covers a bucket that is no longer readable")
@@ -298,13 +311,45 @@ def _header(core: StoreCore) -> dict[str, Any]:
     return {"revision": core.ring.revision, "stamp": core.stamp(), "sent": 0}
 
 
+def _denial(core: StoreCore, error: MicroosError) -> CoordinateResponse:
+    return CoordinateResponse(
+        ReplicaCode.DENIED,
+        core.ring.revision,
+        stamp=0,
+        error=public_error_name(error),
+        reason=error.reason,
+        message=str(error),
+    )
+
+
+def _rebuild_request(
+    core: StoreCore, request: CoordinateRequest, slot: int, caller: NodeId
+) -> CoordinateRequest:
+    """Replace every field of a client's request that this node must compute for itself."""
+    if request.id is None:
+        raise RemoteProtocolError("the request has no ID")
+    # Each of the client's data paths numbers its requests separately. Hashing the caller into
+    # the ID keeps the client from fetching or preempting the outcome of another node's request.
+    claimed_origin, boot, number = request.id
+    digest = blake2b(f"{caller} {claimed_origin}".encode()).hexdigest()
+    origin = untrusted_node_id(digest, registered_id(caller))
+    return replace(
+        request,
+        **_header(core),
+        slot=slot,
+        budget_ms=min(request.budget_ms, BUDGET_MAX_MS),
+        entry=None if request.entry is None else _conditional_entry(request.entry),
+        id=(origin, boot, number),
+    )
+
+
 def _conditional_entry(entry: bytes) -> bytes:
     """Rebuild a client's entry from the parts that an application may choose."""
     if is_tombstone(entry):
         return tombstone(NO_VERSION, flags=CONDITIONAL)
     if len(entry) > HEADER_SIZE + limits.KV_VALUE_MAX:
         raise RemoteProtocolError(f"the value exceeds the limit of {limits.KV_VALUE_MAX} bytes")
-    flags = CONDITIONAL | entry[FLAGS_OFFSET] & (KEEPS_EXPIRY | EVICTABLE)
+    flags = CONDITIONAL | (entry[FLAGS_OFFSET] & (KEEPS_EXPIRY | EVICTABLE))
     return pack_entry(NO_VERSION, expiry=expiry_of(entry), flags=flags, value=entry[HEADER_SIZE:])
 
 
@@ -313,6 +358,7 @@ def _raise(error: MicroosError, core: StoreCore, now: float) -> NoReturn:
 
 
 def _pack(result: object) -> DelegatedResult:
+    """Convert the result of any delegated operation to the form in which the client gets it."""
     if result is None or isinstance(result, bytes):
         return DelegatedResult(entry=result)
     if isinstance(result, int):
@@ -321,11 +367,21 @@ def _pack(result: object) -> DelegatedResult:
         return DelegatedResult(error=(public_error_name(result), str(result), result.reason))
     if isinstance(result, ScanPage):
         names = result.names[: limits.KV_BULK_KEYS]
-        return DelegatedResult(page=(names, result.is_last and len(names) == len(result.names)))
+        is_last = result.is_last and len(names) == len(result.names)
+        return DelegatedResult(page=(names, is_last))
     assert isinstance(result, list)
-    entries: list[bytes | bool | None] = []
+    return DelegatedResult(entries=_pack_entries(result))
+
+
+def _pack_entries(entries: list[Any]) -> tuple[bytes | bool | None, ...]:
+    """Replace the entries that are undecided or don't fit with False, which asks for a reread."""
+    packed: list[bytes | bool | None] = []
     size = 0
-    for entry in result:
-        size += len(entry) if isinstance(entry, bytes) else 0
-        entries.append(False if entry is UNDECIDED or size > limits.KV_BULK_BYTES else entry)
-    return DelegatedResult(entries=tuple(entries))
+    for entry in entries:
+        if isinstance(entry, bytes):
+            size += len(entry)
+        if entry is UNDECIDED or size > limits.KV_BULK_BYTES:
+            packed.append(False)
+        else:
+            packed.append(entry)
+    return tuple(packed)

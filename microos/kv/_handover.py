@@ -27,6 +27,7 @@ from microos.ring.quorum import sources_needed
 from microos.ring.reports import RingMemberView
 from microos.ring.ring import ReplicaOwner, Ring
 from microos.ring.saved import current_owners
+from microos.ring.store import EntryStore
 
 INTERNAL_PREFIX = b"microos."
 """The name prefix of the internal telemetry buckets, which can be lost without a warning."""
@@ -39,39 +40,65 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     deployment doesn't stop a second owner of the same slots. The node doesn't wait for slots that
     require manual repair, because doing so would prevent every new process from becoming ready.
     """
-    ring, me, anti_entropy = core.ring, core.me, core.anti_entropy
-    if ring.paused == PAUSE_REASON:
-        down = sum(not core.is_up(member.owner) for member in ring.members)
-        if 2 * down >= len(ring.members) and not anti_entropy.has_live_source():
-            return ""  # The ring stays paused until the dead nodes return or are removed.
-    if all(member.owner != me for member in ring.members):
-        # After a crash, a node may be on probation and excluded from the ring for several minutes.
-        # Don't wait for probation to end if the ring already has enough members.
-        on_probation = any(
-            view.node_id == me.node_id and view.crashes for view in kernel.members.adverts.views()
-        )
-        if not on_probation or len(ring.members) < limits.RING_REPLICAS:
-            detail = f" (rebalancing is paused: {ring.paused})" if ring.paused else ""
-            return f"waiting to join the key-value store's ring{detail}"
+    ring = core.ring
+    if _is_paused_indefinitely(core):
+        return ""
+    if _must_wait_to_join(kernel, core):
+        detail = f" (rebalancing is paused: {ring.paused})" if ring.paused else ""
+        return f"waiting to join the key-value store's ring{detail}"
     if ring.number == 1 and core.under_replicated and not ring.paused:
         # No data is transferred in the first ring epoch, so wait explicitly for confirmation that
         # all replica owners are alive.
         return "waiting for the other replica owners in the initial ring"
-    owned, synced = ring.slots_of(me), core.replica.synced
-    unsynced = (
-        slot
-        for slot in owned
-        if slot not in synced
-        and me in ring.replica_sets[slot][-1]
-        and not _is_spreading(ring, slot)
-    )
+    return _missing_own_replicas(core) or _missing_replacements(core)
+
+
+def _is_paused_indefinitely(core: StoreCore) -> bool:
+    """Return whether the ring will stay paused until its dead nodes return or are removed."""
+    ring = core.ring
+    if ring.paused != PAUSE_REASON:
+        return False
+    down = [member for member in ring.members if not core.is_up(member.owner)]
+    return 2 * len(down) >= len(ring.members) and not core.anti_entropy.has_live_source()
+
+
+def _must_wait_to_join(kernel: Kernel, core: StoreCore) -> bool:
+    members = core.ring.members
+    if any(member.owner == core.me for member in members):
+        return False
+    # After a crash, a node may be on probation and excluded from the ring for several minutes.
+    # Don't wait for probation to end if the ring already has enough members.
+    views = kernel.members.adverts.views()
+    is_on_probation = any(view.node_id == core.me.node_id and view.crashes for view in views)
+    return not is_on_probation or len(members) < limits.RING_REPLICAS
+
+
+def _missing_own_replicas(core: StoreCore) -> str:
+    """Describe the replicas that this node has yet to fill, or return an empty string."""
+    ring = core.ring
+    anti_entropy = core.anti_entropy
+    owned = ring.slots_of(core.me)
+    synced = core.replica.synced
+
+    def is_awaited(slot: int) -> bool:
+        # A migrating slot has two replica sets, and only the last one is going to keep it.
+        is_staying = core.me in ring.replica_sets[slot][-1]
+        return is_staying and not _is_spreading(ring, slot)
+
+    unsynced = (slot for slot in owned if slot not in synced and is_awaited(slot))
     if not all(map(anti_entropy.is_beyond_repair, unsynced)):
+        count = len(owned) - len(synced)
         detail = " (kv.memory is too low to store them)" if anti_entropy.is_full else ""
-        return (
-            f"{len(owned) - len(synced)} of {len(owned)} assigned slots are not in sync yet{detail}"
-        )
-    for owner, slots in ring.holdings.items():
-        if not (core.is_up(owner) or ring.paused or all(map(anti_entropy.is_beyond_repair, slots))):
+        return f"{count} of {len(owned)} assigned slots are not in sync yet{detail}"
+    return ""
+
+
+def _missing_replacements(core: StoreCore) -> str:
+    """Name a dead owner whose replicas are still being replaced, or return an empty string."""
+    if core.ring.paused:
+        return ""
+    for owner, slots in core.ring.holdings.items():
+        if not core.is_up(owner) and not all(map(core.anti_entropy.is_beyond_repair, slots)):
             return (
                 "the key-value store is still rebuilding the replicas previously held by "
                 f"{core.name_of(owner.node_id)}"
@@ -90,13 +117,13 @@ def _is_spreading(ring: Ring, slot: int) -> bool:
 
 def draining_owners(ring: Ring, views: Iterable[RingMemberView]) -> list[ReplicaOwner]:
     """Return the live processes that have withdrawn from the ring but still own slots."""
-    return [
-        owner
-        for view in views
-        if not view.participate
-        and view.state in ("alive", "suspect")
-        and (owner := ReplicaOwner(view.node_id, view.boot)) in ring.holdings
-    ]
+    draining = []
+    for view in views:
+        if not view.participate and view.state in ("alive", "suspect"):
+            owner = ReplicaOwner(view.node_id, view.boot)
+            if owner in ring.holdings:
+                draining.append(owner)
+    return draining
 
 
 def recipients_of(kernel: Kernel) -> list[RingMemberView]:
@@ -108,13 +135,16 @@ def recipients_of(kernel: Kernel) -> list[RingMemberView]:
             # It is too late for a node that has just started, because that owner's keys are only
             # on disk by now. They are of no use unless the other owners save theirs too.
             return []
-    # Include nodes that have just joined, even if gossip hasn't delivered their metadata yet.
+
     staying = {member.node_id: advert_of(member) for member in kernel.members.staying()}
-    return [
-        view
-        for view in views
-        if view.node_id in staying and (view.participate or staying[view.node_id] is NO_ADVERT)
-    ]
+    recipients = []
+    for view in views:
+        if view.node_id not in staying:
+            continue
+        # Include nodes that have just joined, even if gossip hasn't delivered their metadata yet.
+        if view.participate or staying[view.node_id] is NO_ADVERT:
+            recipients.append(view)
+    return recipients
 
 
 def is_ring_in_directory(kernel: Kernel) -> bool:
@@ -127,15 +157,14 @@ def is_ring_in_directory(kernel: Kernel) -> bool:
 
 def _still_working(kernel: Kernel) -> list[NodeId]:
     """Return the other stopping members whose application code hasn't finished yet."""
-    return [
-        member.node_id
-        for member in kernel.members.all()
-        if member.state <= MemberState.SUSPECT
-        and member.node_id != kernel.node_id
-        and not member.is_client
-        and health_of(member).phase == "draining"
-        and advert_of(member).stage in ("", "working")
-    ]
+    working = []
+    for member in kernel.members.all():
+        if member.node_id == kernel.node_id or member.is_client:
+            continue
+        is_draining = member.state <= MemberState.SUSPECT and health_of(member).phase == "draining"
+        if is_draining and advert_of(member).stage in ("", "working"):
+            working.append(member.node_id)
+    return working
 
 
 async def wait_for_last_epoch(kernel: Kernel, deadline: float) -> None:
@@ -159,47 +188,35 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     """Return what a draining node must still hand over, or None if it is safe to stop."""
     ring = core.ring
     store = core.replica.store
-    views = kernel.members.adverts.views()
     recipients = recipients_of(kernel)
-    keys = store.count_values() - store.count_values(INTERNAL_PREFIX)
+    keys = count_application_keys(store)
     slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
-    description = f"{keys} {'key' if keys == 1 else 'keys'} in {slots} slots"
-    if slots and not recipients and (working := _still_working(kernel)):
-        return HandoverBacklog(
-            remaining=slots,
-            description=description,
-            has_recipient=False,
-            marker=working,
-            obstacle=f"still finishing their work: {', '.join(map(core.name_of, working))}",
-            is_at_risk=store.has_application_data,
-            is_in_use=True,
-        )
+    noun = "key" if keys == 1 else "keys"
+    description = f"{keys} {noun} in {slots} slots"
+
+    if slots and not recipients:
+        # Nobody can take the slots, but the other stopping nodes may still be using the keys.
+        working = _still_working(kernel)
+        if working:
+            return HandoverBacklog(
+                remaining=slots,
+                description=description,
+                has_recipient=False,
+                marker=working,
+                obstacle=f"still finishing their work: {', '.join(map(core.name_of, working))}",
+                is_at_risk=store.has_application_data,
+                is_in_use=True,
+            )
+
     if not slots and not kernel.log.staying_voters_have_quorum():
         # Slot handovers are committed through the Raft log, so nodes that shut down concurrently
         # must stay up to provide a quorum for each other.
-        slots = sum(len(ring.slots_of(owner)) for owner in draining_owners(ring, views))
+        draining = draining_owners(ring, kernel.members.adverts.views())
+        slots = sum(len(ring.slots_of(owner)) for owner in draining)
         description = f"{slots} slots owned by other nodes that are shutting down"
-    if not slots:
+    if not slots or _may_skip_handover(kernel, core, recipients, has_keys=keys != 0):
         return None
-    # Among siblings, a node mustn't exit while it still owns slots. If there is no leader, one of
-    # them is about to take over the directory, and until then the slots need this node for a
-    # quorum. Those that seem to be staying may also have been told to stop, and what they then save
-    # is of no use without this node's file.
-    may_skip = not (recipients and is_ring_in_directory(kernel))
-    if may_skip and not keys and (ring.paused or not kernel.log.has_leader):
-        return None
-    if may_skip and not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
-        # The ring can't change without a Raft quorum, but it is still safe to stop if all of this
-        # node's data is already replicated to the remaining owners.
-        live = {
-            ReplicaOwner(view.node_id, view.boot) for view in recipients if view.state == "alive"
-        }
-        replica_sets = [ring.current(slot) for slot in store.slots()]
-        if all(
-            sum(owner in live for owner in replica_set) >= sources_needed(len(replica_set))
-            for replica_set in replica_sets
-        ):
-            return None
+
     down = [owner for owner in ring.holdings if not core.is_up(owner)]
     return HandoverBacklog(
         remaining=slots,
@@ -213,20 +230,56 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     )
 
 
+def count_application_keys(store: EntryStore) -> int:
+    """Return the number of values in a store, apart from those of the internal buckets."""
+    return store.count_values() - store.count_values(INTERNAL_PREFIX)
+
+
+def _may_skip_handover(
+    kernel: Kernel, core: StoreCore, recipients: Sequence[RingMemberView], *, has_keys: bool
+) -> bool:
+    """Return whether the ring can't change at present, and stopping anyway would lose nothing."""
+    # Among siblings, a node mustn't exit while it still owns slots. If there is no leader, one of
+    # them is about to take over the directory, and until then the slots need this node for a
+    # quorum. Those that seem to be staying may also have been told to stop, and what they then save
+    # is of no use without this node's file.
+    if recipients and is_ring_in_directory(kernel):
+        return False
+    if not has_keys and (core.ring.paused or not kernel.log.has_leader):
+        return True
+    if kernel.log.has_leader or kernel.log.staying_voters_have_quorum():
+        return False
+    # The ring can't change without a Raft quorum, but it is still safe to stop if all of this
+    # node's data is already replicated to the remaining owners.
+    return _is_replicated_on(recipients, core)
+
+
+def _is_replicated_on(recipients: Sequence[RingMemberView], core: StoreCore) -> bool:
+    """Return whether each slot with data here has enough owners among the live recipients."""
+    live = {ReplicaOwner(view.node_id, view.boot) for view in recipients if view.state == "alive"}
+    for slot in core.replica.store.slots():
+        owners = core.ring.current(slot)
+        live_owners = [owner for owner in owners if owner in live]
+        if len(live_owners) < sources_needed(len(owners)):
+            return False
+    return True
+
+
 def _obstacle(
     kernel: Kernel,
     core: StoreCore,
     recipients: Sequence[RingMemberView],
     down: Sequence[ReplicaOwner],
 ) -> str:
+    """Return what is probably holding up the handover, or an empty string if nothing is known."""
     if reason := kernel.readiness.reason():
         return reason
     if core.ring.paused:
         return f"the ring is paused ({core.ring.paused})"
-    if full := [core.name_of(view.node_id) for view in recipients if view.is_full]:
+    full = [core.name_of(view.node_id) for view in recipients if view.is_full]
+    if full:
         return f"the kv.memory limit has been reached on {', '.join(full)}"
-    if dead := [
-        core.name_of(owner.node_id) for owner in down if owner not in core.ring.decommissioned
-    ]:
+    dead = [core.name_of(owner.node_id) for owner in down if owner not in core.ring.decommissioned]
+    if dead:
         return f"the following replica owners are down: {', '.join(dead)}"
     return ""

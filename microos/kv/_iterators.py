@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Generic, NamedTuple, TypeVar
 
+from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._execution.handle import in_caller, in_node
 from microos._execution.iterator import ClosableIterator
@@ -13,12 +14,14 @@ from microos.errors import RejectedError, UnavailableError
 from microos.ring.entry import (
     HEADER_SIZE,
     NO_VERSION,
+    expiry_of,
     is_newer,
     is_tombstone,
     tombstone,
     value_of,
     visible_version_of,
 )
+from microos.ring.scan import ScanPage
 
 K = TypeVar("K")
 S = TypeVar("S")
@@ -104,6 +107,72 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
                 return key, data
 
 
+class _ScannedEntry(NamedTuple):
+    """An entry that a scan has read, but not yet yielded."""
+
+    key: bytes
+    entry: bytes
+    read_at: float
+
+
+class BucketScanner:
+    """Supplies a `Scan` of a bucket with pages, by listing keys and then reading their entries.
+
+    Args:
+        list_page: Returns the page of keys that follows a key.
+        read_entries: Returns the entries of keys, in order.
+        now: Returns the monotonic time in seconds.
+        decode_key: Converts a key to a string, or is None if the scan yields bytes.
+    """
+
+    def __init__(
+        self,
+        *,
+        list_page: Callable[[bytes], Awaitable[ScanPage]],
+        read_entries: Callable[[Sequence[bytes]], Awaitable[Sequence[bytes | None]]],
+        now: Callable[[], float],
+        decode_key: Callable[[bytes], str] | None,
+    ) -> None:
+        self._list_page = list_page
+        self._read_entries = read_entries
+        self._now = now
+        self._decode_key = decode_key
+        self._unread = ScanPage([], is_last=False)
+        """The keys that have been listed, but whose entries haven't been read yet."""
+
+    async def read_page(self, after: bytes) -> tuple[list[tuple[Any, _ScannedEntry]], bytes, bool]:
+        """Return the next items, the key to continue after, and whether the scan is complete."""
+        if not self._unread.names:
+            self._unread = await self._list_page(after)
+        # An external server returns all keys in a single page, so read the values in batches to
+        # bound memory usage.
+        batch = self._unread.names[: limits.KV_BULK_KEYS]
+        rest = self._unread.names[limits.KV_BULK_KEYS :]
+        yielded_keys: Sequence[str | bytes] = batch
+        if self._decode_key is not None:
+            yielded_keys = [self._decode_key(key) for key in batch]
+
+        read_at = self._now()
+        entries = await self._read_entries(batch)
+        items = [
+            (yielded_key, _ScannedEntry(key, entry, read_at))
+            for yielded_key, key, entry in zip(yielded_keys, batch, entries, strict=True)
+            if entry is not None and not is_tombstone(entry)
+        ]
+        # Advance only now, so that a scan that continues after a failed read skips nothing.
+        self._unread = ScanPage(rest, self._unread.is_last)
+        last_key = batch[-1] if batch else after
+        return items, last_key, self._unread.is_last and not rest
+
+    async def unexpired_value(self, scanned: _ScannedEntry) -> bytes | None:
+        """Return a scanned value, rereading it if its TTL has passed since its page was read."""
+        ttl_ms = expiry_of(scanned.entry)
+        if not ttl_ms or self._now() < scanned.read_at + ttl_ms / 1000.0:
+            return value_of(scanned.entry)
+        (entry,) = await self._read_entries([scanned.key])
+        return None if entry is None or is_tombstone(entry) else value_of(entry)
+
+
 def watched_state(entry: bytes | None) -> tuple[bytes, bytes]:
     """Return what a watch compares: the key's version and its value.
 
@@ -151,7 +220,7 @@ class KeyWatch(ClosableIterator[S]):
         self._wait_for_newer = wait_for_newer
         self._sleep = sleep
         self._state_of = state_of
-        self._known = b""
+        self._last_entry = b""
         """The last entry read, or empty before the first read."""
         self._yielded: tuple[bytes, bytes] | None = None
         """The `watched_state` that was last yielded, or None before the first."""
@@ -164,9 +233,12 @@ class KeyWatch(ClosableIterator[S]):
         return await self._unless_closed(self._changed_entry())
 
     async def _changed_entry(self) -> bytes | None:
+        """Wait until the key's state differs from the last one yielded, and return its entry."""
         rereads = 0
         while not self._is_closed:
-            newest = await self._wait_for_newer(self._known) if self._known else b""
+            reported_head = b""
+            if self._last_entry:  # The first state is yielded without waiting for a change.
+                reported_head = await self._wait_for_newer(self._last_entry)
             try:
                 entry = await self._read()
             except UnavailableError as error:
@@ -174,13 +246,13 @@ class KeyWatch(ClosableIterator[S]):
                     raise
                 await self._sleep(WATCH_RETRY_DELAY)
                 continue
-            self._known = tombstone(NO_VERSION) if entry is None else entry
+            self._last_entry = tombstone(NO_VERSION) if entry is None else entry
             state = watched_state(entry)
             if state != self._yielded:
                 self._yielded = state
                 return entry
             # Back off if a replica reported a newer write that hasn't reached a quorum yet.
-            if newest and is_newer(newest, self._known[:HEADER_SIZE]):
+            if reported_head and is_newer(reported_head, self._last_entry[:HEADER_SIZE]):
                 await self._sleep(REREAD_BACKOFF.delay(rereads))
                 rereads += 1
         raise StopAsyncIteration

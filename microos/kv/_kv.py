@@ -313,28 +313,27 @@ class Kv(Handle):
         wait = self._resolve_timeout(timeout)
         members = self._kernel.members.all()
         holdings = self._kernel.ring.current()[0].holdings
-        named = [member.node_id for member in members if node in (member.name, member.node_id)]
-        if any(
-            m.node_id in named and m.state in (MemberState.ALIVE, MemberState.SUSPECT)
-            for m in members
-        ):
-            former = {each.node_id for each in holdings} - {member.node_id for member in members}
+        # A name can stand for several IDs, because a new node may reuse that of a former one.
+        named = [member for member in members if node in (member.name, member.node_id)]
+        if any(member.state in (MemberState.ALIVE, MemberState.SUSPECT) for member in named):
+            member_ids = {member.node_id for member in members}
+            former_ids = {owner.node_id for owner in holdings} - member_ids
             advice = "stop the node first"
-            if former:
-                advice += f", or specify the ID of a former node: {', '.join(sorted(former))}"
+            if former_ids:
+                advice += f", or specify the ID of a former node: {', '.join(sorted(former_ids))}"
             raise RejectedError(f"node {node!r} is alive and cannot be force-removed; {advice}")
-        ids = dict.fromkeys([*named, node])
-        owners = tuple(owner for owner in holdings if owner.node_id in ids)
+
+        # `node` may also be the ID of a former node, which only the ring still knows.
+        node_ids = {node, *(member.node_id for member in named)}
+        owners = tuple(owner for owner in holdings if owner.node_id in node_ids)
         if not owners:
             raise RejectedError(
                 f"node {node!r} owns no slots, so there is nothing to remove; run `microos ring "
                 "show` to list the slot owners"
             )
-        return (
-            await self._kernel.log.execute(
-                OwnershipStateMachine, DecommissionOwners(owners), timeout=wait
-            )
-        ).count
+        command = DecommissionOwners(owners)
+        result = await self._kernel.log.execute(OwnershipStateMachine, command, timeout=wait)
+        return result.count
 
     def statistics(self) -> KvStatistics:
         """Return statistics about this node's part of the in-memory store, without any I/O.
@@ -343,13 +342,15 @@ class Kv(Handle):
             NoQuorumError: If the node hasn't started yet.
         """
         core = self._driver.core
-        ring, store = core.ring, core.replica.store
-        own = ring.slots_of(core.me)
+        ring = core.ring
+        store = core.replica.store
+        owned_slots = ring.slots_of(core.me)
+        joint_slots = [slot for slot in owned_slots if len(ring.replica_sets[slot]) == 2]
         return KvStatistics(
             ring_epoch=ring.number,
             under_replicated=self._driver.under_replicated,
-            slots=len(own),
-            joint=sum(len(ring.replica_sets[slot]) == 2 for slot in own),
+            slots=len(owned_slots),
+            joint=len(joint_slots),
             filling=core.anti_entropy.filling,
             handing_over=core.anti_entropy.foreign,
             entries=len(store) - store.count_values(INTERNAL_PREFIX),

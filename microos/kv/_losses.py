@@ -89,7 +89,8 @@ class DataLossStateMachine(TypedStateMachine[Command, None, _DataLossSnapshot]):
         self.load(_DataLossSnapshot())
 
     def load(self, state: _DataLossSnapshot) -> None:
-        self.holders, self.last = state.holders, state.last
+        self.holders = state.holders
+        self.last = state.last
 
     def dump(self) -> _DataLossSnapshot:
         return _DataLossSnapshot(self.holders, self.last)
@@ -138,7 +139,8 @@ class DataLossReporter:
             kernel.shutdown.on_leave(self._report_last)
 
     def _ring_changed(self) -> None:
-        self._previous, self._ring = self._ring, self._kernel.ring.current()[0]
+        self._previous = self._ring
+        self._ring = self._kernel.ring.current()[0]
 
     def _has_application_data(self, departed: tuple[ReplicaOwner, ...]) -> bool:
         # Consider every replica owner that has stored application data, because it may have just
@@ -147,14 +149,15 @@ class DataLossReporter:
         return any(owner in owners or owner in departed for owner in self.state_machine.holders)
 
     def _replicas_lost(self, lost: ReplicasLost) -> None:
-        decommissioned, holders = {*lost.owners}, {*self.state_machine.holders}
-        replica_sets = map(self._previous.current, lost.slots)
-        slots = sum(
-            decommissioned.issuperset(replica_set) and not holders.isdisjoint(replica_set)
-            for replica_set in replica_sets
-        )
-        if slots and len(self._unrecorded) < SLOTS:
-            loss = DataLoss(self._clock.wall(), slots, self._ring.number, lost.revision)
+        decommissioned = set(lost.owners)
+        holders = set(self.state_machine.holders)
+        slots_with_data = 0
+        for slot in lost.slots:
+            owners = self._previous.current(slot)  # The current ring has already replaced them.
+            if decommissioned.issuperset(owners) and not holders.isdisjoint(owners):
+                slots_with_data += 1
+        if slots_with_data and len(self._unrecorded) < SLOTS:
+            loss = DataLoss(self._clock.wall(), slots_with_data, self._ring.number, lost.revision)
             self._unrecorded.append(loss)
             self._kernel.tasks.spawn(self._record_losses)
 
@@ -172,25 +175,29 @@ class DataLossReporter:
             await self._report(empty_after=0.0)
 
     async def _report(self, *, empty_after: float) -> None:
+        """Commit the pending losses, and any change in whether this node holds application data.
+
+        Args:
+            empty_after: Seconds for which the node must have been empty before it says so.
+        """
         await self._record_losses()
-        me, holders, owners = (
-            self._kernel.ring.owner,
-            self.state_machine.holders,
-            self._ring.holdings,
-        )
+        me = self._kernel.ring.owner
+        holders = self.state_machine.holders
+        owners = self._ring.holdings
         if me not in owners or not self._kernel.log.has_leader:
             return
         departed = tuple(owner for owner in holders if owner not in owners)
         if self._driver.core.replica.store.has_application_data:
             self._held_at = self._clock.now()
             if me not in holders:
-                await self._submit(UpdateDataHolders((me,), departed))
+                await self._submit(UpdateDataHolders(add=(me,), remove=departed))
         elif me in holders and self._clock.now() >= self._held_at + empty_after:
-            await self._submit(UpdateDataHolders((), (me, *departed)))
+            await self._submit(UpdateDataHolders(add=(), remove=(me, *departed)))
 
     async def _record_losses(self) -> None:
         last = self.state_machine.last
-        self._unrecorded = [u for u in self._unrecorded if not last or u.revision > last.revision]
+        if last is not None:
+            self._unrecorded = [loss for loss in self._unrecorded if loss.revision > last.revision]
         if self._kernel.log.leads():
             for loss in list(self._unrecorded):
                 await self._submit(loss)

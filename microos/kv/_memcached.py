@@ -15,7 +15,7 @@ import select
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
@@ -70,7 +70,11 @@ UNIX_TIME_MAX = (1 << 31) - 1
 ITEM_OVERHEAD = 400
 """An upper bound on the bytes that count toward `item_size_max` besides the data."""
 
+NAME_LENGTH_SIZE = 2
+"""The item of a hashed key starts with the name's length in this many bytes, and then the name."""
+
 CAS_ATTEMPTS_MAX = 100
+"""The most times that a key is read and written, if other clients keep changing it in between."""
 
 CRAWLER_RETRY_DELAY = 0.05
 """Seconds between attempts to list keys while the server's only crawler is busy."""
@@ -148,46 +152,50 @@ class MemcachedBackend(BucketBackend):
                 self._idle.pop().close()
 
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
-        results: list[BackendResult] = [None] * len(operations)
-        pending: dict[bytes, list[int]] = {}
-        for index, each in enumerate(operations):
-            name = each if isinstance(each, bytes) else each.name
-            size = 0 if isinstance(each, bytes) else len(each.value or b"") + len(name)
+        batch = _MemcachedBatch(operations)
+        for index, operation in enumerate(operations):
+            name = _name_of(operation)
+            size = 0 if isinstance(operation, bytes) else len(operation.value or b"") + len(name)
             if size + ITEM_OVERHEAD <= self._item_max:
-                pending.setdefault(self._key(name), []).append(index)
-            else:  # The server would also remove the key's old value.
-                results[index] = LimitError(
+                batch.pending.setdefault(self._key(name), []).append(index)
+            else:  # The server would not only reject the value, but also remove the old one.
+                batch.results[index] = LimitError(
                     f"the value exceeds memcached's item size limit of {self._item_max} bytes; "
                     "start the server with `-I 2m`"
                 )
-        sent: dict[bytes, bytes] = {}
-        failure: Callable[[bool], MicroosError] = _contended_error
         try:
             with self._connected() as client:
                 for _ in range(CAS_ATTEMPTS_MAX):
-                    if not pending:
+                    if not batch.pending:
                         break
-                    _attempt(client, operations, results, pending, sent, self.evicts)
+                    batch.attempt(client, evicts=self.evicts)
         except (MemcacheError, OSError) as error:
-            failure = partial(connection_error, "memcached", error)
-        for key, indexes in pending.items():
-            for index in indexes:
-                results[index] = failure(key in sent and not isinstance(operations[index], bytes))
-        return results
+            batch.fail_pending(partial(connection_error, "memcached", error))
+        else:
+            batch.fail_pending(_contended_error)
+        return batch.results
 
     def scan(self, prefix: bytes) -> Iterator[Sequence[bytes]]:
+        # A hashed key keeps only the head of its name, so the names must be checked again.
         head = self._key(prefix)[:KEY_HEAD]
         try:
-            for listed in self._dump():
-                keys, cut = [key for key in listed if key.startswith(head)], len(self._prefix)
-                names = [unquote_to_bytes(key)[cut:] for key in keys if b"#" not in key]
-                if hashed := [key for key in keys if b"#" in key]:
-                    with self._connected() as client:
-                        items = client.get_many(hashed).values()
-                    names += [item[2 : 2 + int.from_bytes(item[:2])] for item in items]
+            for keys in self._dump():
+                names = self._names_of([key for key in keys if key.startswith(head)])
                 yield [name for name in names if name.startswith(prefix)]
         except (MemcacheError, OSError) as error:
             raise connection_error("memcached", error) from None
+
+    def _names_of(self, keys: list[bytes]) -> list[bytes]:
+        """Undo `_key`, which for a hashed key takes a read of its item."""
+        names = [unquote_to_bytes(key)[len(self._prefix) :] for key in keys if not _is_hashed(key)]
+        hashed_keys = [key for key in keys if _is_hashed(key)]
+        if hashed_keys:
+            with self._connected() as client:
+                items = client.get_many(hashed_keys)
+            for item in items.values():
+                name, _ = _split_hashed_item(item)
+                names.append(name)
+        return names
 
     def _dump(self) -> Iterator[list[bytes]]:
         """Yield batches of all keys, using a command that pymemcache doesn't implement."""
@@ -196,11 +204,13 @@ class MemcachedBackend(BucketBackend):
             connection.makefile("rb") as lines,
         ):
             # Walking the hash table finds every item, whereas `all` misses those that are in use.
-            request, keys = b"lru_crawler metadump hash\r\n", []
+            request = b"lru_crawler metadump hash\r\n"
             connection.sendall(request)
+            keys: list[bytes] = []
             for line in lines:
                 if line.startswith(b"key="):
-                    keys.append(unquote_to_bytes(line[4 : line.index(b" ")]))
+                    quoted_key = line[len(b"key=") : line.index(b" ")]
+                    keys.append(unquote_to_bytes(quoted_key))
                     if len(keys) == limits.KV_BULK_KEYS:
                         yield keys
                         keys = []
@@ -224,75 +234,110 @@ class MemcachedBackend(BucketBackend):
         return key[:KEY_HEAD] + b"#" + sha256(key).hexdigest().encode()
 
 
-def _attempt(
-    client: Any,
-    operations: Sequence[BackendOperation],
-    results: list[BackendResult],
-    pending: dict[bytes, list[int]],
-    sent: dict[bytes, bytes],
-    evicts: bool,
-) -> None:
-    """Read the keys that need it, apply each key's operations in turn, and store what changed.
+class _MemcachedBatch:
+    """The progress of one `execute` call, which retries the keys whose `cas` or `add` has lost."""
 
-    Args:
-        pending: The indexes of each key's operations. A key is removed once its results are final.
-        sent: Holds the commands that the server has yet to respond to, by key.
-        evicts: Whether the server evicts items when it is full, instead of failing writes.
-    """
-    needed = {
-        key: None
-        for key, indexes in pending.items()
-        if not all(_is_blind(operations[index], evicts) for index in indexes)
-    }
-    items, now = client.gets_many(needed), _now_ms()
-    commands = {}
-    for key, indexes in list(pending.items()):
-        item, token = items.get(key, (None, None))
-        stored = _entry_of(key, item)
-        stored = stored and to_wire(stored, now)
-        before = entry = None if stored is None or is_tombstone(stored) else stored
-        for index in indexes:
-            entry, results[index] = _apply(operations[index], entry)
-        if key in needed and entry is before:
-            del pending[key]
-        elif key not in needed and entry is None:
-            commands[key] = b"delete %b\r\n" % key
-        else:
+    def __init__(self, operations: Sequence[BackendOperation]) -> None:
+        self._operations = operations
+        self.results: list[BackendResult] = [None] * len(operations)
+        self.pending: dict[bytes, list[int]] = {}
+        """The indexes of each key's operations. A key is removed once its results are final."""
+        self._unanswered: set[bytes] = set()
+        """The keys whose write may have been sent, but hasn't had a response."""
+
+    def attempt(self, client: Any, *, evicts: bool) -> None:
+        """Read the keys that need it, apply each key's operations in turn, and store what changed.
+
+        Args:
+            evicts: Whether the server evicts items when it is full, instead of failing writes.
+        """
+        keys_to_read = {
+            key: None
+            for key, indexes in self.pending.items()
+            if not all(_is_blind(self._operations[index], evicts) for index in indexes)
+        }
+        items = client.gets_many(keys_to_read)
+        now = _now_ms()
+
+        commands: dict[bytes, bytes] = {}
+        for key, indexes in list(self.pending.items()):
+            item, cas_token = items.get(key, (None, None))
+            entry = stored = _live_entry(key, item, now)
+            for index in indexes:
+                entry, self.results[index] = _apply(self._operations[index], entry)
+
+            was_read = key in keys_to_read
+            if was_read and entry is stored:
+                del self.pending[key]  # There is nothing to write.
+            elif not was_read and entry is None:
+                commands[key] = b"delete %b\r\n" % key
+            else:
+                commands[key] = self._store_command(key, entry, now, cas_token, was_read)
+        if commands:
+            self._send(client.sock, commands, keys_to_read)
+
+    def _store_command(
+        self, key: bytes, entry: bytes | None, now: int, cas_token: bytes | None, was_read: bool
+    ) -> bytes:
+        """Return a command that stores `entry`, unless the key has changed since it was read."""
+        if entry is None:
             # There is no conditional delete, so write a tombstone that expires immediately.
-            expire = -1 if entry is None else _expiration_time(expiry_of(entry))
-            data = tombstone(NO_VERSION) if entry is None else from_wire(entry, now)
-            if b"#" in key:
-                first = operations[indexes[0]]
-                name = first if isinstance(first, bytes) else first.name
-                data = len(name).to_bytes(2) + name + data
-            verb = b"cas" if token else b"add" if key in needed else b"set"
-            fields = verb, key, expire, len(data), b" " + token if token else b"", data
-            commands[key] = b"%b %b 0 %d %d%b\r\n%b\r\n" % fields
-    if not commands:
-        return
-    sent.update(commands)
-    client.sock.sendall(b"".join(commands.values()))
-    with client.sock.makefile("rb") as lines:
-        for key in commands:
-            if not (line := lines.readline()).endswith(b"\n"):
-                raise ConnectionResetError("the server closed the connection")
-            if line.startswith(b"SERVER_ERROR out of memory"):
-                for index in pending.pop(key):
-                    text = "memcached is out of memory; raise its limit with `-m`"
-                    is_read = isinstance(operations[index], bytes)
-                    results[index] = (
-                        OverloadedError(text) if is_read else LimitError(text, reason="quota")
-                    )
-            elif line in WRITE_SUCCEEDED or (line == b"NOT_FOUND\r\n" and key not in needed):
-                del pending[key]
-            elif line not in WRITE_CONDITION_FAILED or key not in needed:
-                raise MemcacheError(line.decode(errors="replace").strip())
-            del sent[key]
+            expiration = -1
+            data = tombstone(NO_VERSION)
+        else:
+            expiration = _expiration_time(expiry_of(entry))
+            data = from_wire(entry, now)
+        if _is_hashed(key):
+            first_index = self.pending[key][0]
+            name = _name_of(self._operations[first_index])
+            data = len(name).to_bytes(NAME_LENGTH_SIZE) + name + data
+
+        arguments = b"%b 0 %d %d" % (key, expiration, len(data))
+        if cas_token:
+            return b"cas %b %b\r\n%b\r\n" % (arguments, cas_token, data)
+        verb = b"add" if was_read else b"set"  # `add` requires the key to be still absent.
+        return b"%b %b\r\n%b\r\n" % (verb, arguments, data)
+
+    def _send(
+        self, connection: socket.socket, commands: dict[bytes, bytes], read_keys: Container[bytes]
+    ) -> None:
+        """Pipeline the writes. A key stays pending only if the condition of its write fails."""
+        self._unanswered.update(commands)  # Even a `sendall` that fails may deliver some of them.
+        connection.sendall(b"".join(commands.values()))
+        with connection.makefile("rb") as lines:
+            for key in commands:
+                line = lines.readline()
+                if not line.endswith(b"\n"):
+                    raise ConnectionResetError("the server closed the connection")
+                is_conditional = key in read_keys
+                was_already_deleted = line == b"NOT_FOUND\r\n" and not is_conditional
+                must_retry = line in WRITE_CONDITION_FAILED and is_conditional
+                if line in WRITE_SUCCEEDED or was_already_deleted:
+                    del self.pending[key]
+                elif line.startswith(b"SERVER_ERROR out of memory"):
+                    for index in self.pending.pop(key):
+                        self.results[index] = _out_of_memory_error(self._operations[index])
+                elif not must_retry:
+                    raise MemcacheError(line.decode(errors="replace").strip())
+                self._unanswered.remove(key)
+
+    def fail_pending(self, error_for: Callable[[bool], MicroosError]) -> None:
+        """Give up on the remaining keys. `error_for` is told whether a write may have happened."""
+        for key, indexes in self.pending.items():
+            for index in indexes:
+                is_write = not isinstance(self._operations[index], bytes)
+                self.results[index] = error_for(is_write and key in self._unanswered)
+
+
+def _name_of(operation: BackendOperation) -> bytes:
+    return operation if isinstance(operation, bytes) else operation.name
 
 
 def _is_blind(operation: BackendOperation, evicts: bool) -> bool:
     """Return whether an operation can be sent without reading the key first."""
-    if isinstance(operation, bytes) or (operation.condition, operation.amount) != (None, None):
+    if isinstance(operation, bytes):
+        return False
+    if operation.condition is not None or operation.amount is not None:
         return False
     # When a `set` fails for lack of memory, the server drops the old value, whereas `cas` keeps it.
     return evicts or operation.value is None
@@ -302,20 +347,31 @@ def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | No
     """Return a key's new entry, in wire format, and the operation's result."""
     if isinstance(operation, bytes):
         return entry, entry
-    value, ttl_ms, result = operation.value, operation.ttl_ms, operation.version
+    value = operation.value
+    result = operation.version
     if operation.amount is not None:
-        if (count := 0 if entry is None else _counter_of(entry)) is None:
-            return entry, None
+        count = 0 if entry is None else _counter_of(entry)
+        if count is None:
+            return entry, None  # The bucket falls back to an update.
         value = result = msgspec.msgpack.encode(count + operation.amount)
     elif operation.condition is not None and operation.condition != version_of(entry):
-        expected, found = map(version_to_int, (operation.condition, version_of(entry)))
-        return entry, conflict(expected, found)
+        expected = version_to_int(operation.condition)
+        return entry, conflict(expected, version_to_int(version_of(entry)))
     if value is None:
         return None, result
-    left_ms = 0 if entry is None else expiry_of(entry)
-    if ttl_ms is None or (operation.keeps_expiry and left_ms):
-        ttl_ms = left_ms
+
+    ttl_ms = operation.ttl_ms
+    remaining_ms = 0 if entry is None else expiry_of(entry)
+    if ttl_ms is None or (operation.keeps_expiry and remaining_ms):
+        ttl_ms = remaining_ms
     return pack_entry(operation.version, expiry=ttl_ms, flags=0, value=value), result
+
+
+def _out_of_memory_error(operation: BackendOperation) -> MicroosError:
+    text = "memcached is out of memory; raise its limit with `-m`"
+    if isinstance(operation, bytes):  # The read's result may come from the write that has failed.
+        return OverloadedError(text)
+    return LimitError(text, reason="quota")
 
 
 def _contended_error(may_have_written: bool) -> MicroosError:
@@ -331,7 +387,8 @@ def _unlistable_error(response: bytes) -> MicroosError:
 
 def _counter_of(entry: bytes) -> int | None:
     with suppress(msgspec.DecodeError):
-        if abs(count := msgspec.msgpack.decode(value_of(entry), type=int)) <= COUNTER_MAX:
+        count = msgspec.msgpack.decode(value_of(entry), type=int)
+        if abs(count) <= COUNTER_MAX:
             return count
     return None
 
@@ -340,13 +397,34 @@ def _now_ms() -> int:
     return int(time.time() * 1000.0)
 
 
-def _entry_of(key: bytes, item: bytes | None) -> bytes | None:
-    return item[2 + int.from_bytes(item[:2]) :] if item and b"#" in key else item
+def _is_hashed(key: bytes) -> bool:
+    return b"#" in key  # A `#` in the name itself is percent-encoded.
+
+
+def _split_hashed_item(item: bytes) -> tuple[bytes, bytes]:
+    """Return the name and the entry in the item of a hashed key."""
+    name_end = NAME_LENGTH_SIZE + int.from_bytes(item[:NAME_LENGTH_SIZE])
+    return item[NAME_LENGTH_SIZE:name_end], item[name_end:]
+
+
+def _live_entry(key: bytes, item: bytes | None, now: int) -> bytes | None:
+    """Return an item's entry in wire format, or None if it is absent, deleted or expired."""
+    if item is None:
+        return None
+    stored = item
+    if _is_hashed(key):
+        _, stored = _split_hashed_item(item)
+    entry = to_wire(stored, now)
+    return None if is_tombstone(entry) else entry
 
 
 def _expiration_time(ttl_ms: int) -> int:
     """Convert a TTL to memcached's format, allowing for a clock that only ticks once a second."""
-    seconds = ttl_ms and ttl_ms // 1000 + 2
+    if not ttl_ms:
+        return 0
+    seconds = ttl_ms // 1000 + 2
     if seconds <= RELATIVE_TTL_MAX:
         return seconds
-    return at if (at := int(time.time()) + seconds) <= UNIX_TIME_MAX else 0
+    unix_time = int(time.time()) + seconds
+    # If the server can't represent the time, it keeps the item. Readers still honor its expiry.
+    return unix_time if unix_time <= UNIX_TIME_MAX else 0

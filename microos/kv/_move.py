@@ -8,6 +8,7 @@ an interrupted move loses nothing and can be repeated.
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -31,11 +32,14 @@ class BucketMove:
     def __init__(
         self, source: Bucket[Any], destination: Bucket[Any], *, overwrite: bool, wait: float
     ) -> None:
-        self._list = partial(source._scan_page, b"", wait=wait)
-        self._list_destination = partial(destination._scan_page, b"", b"", wait)
+        self._source = source
+        self._destination = destination
+        self._overwrite = overwrite
+        self._wait = wait
         self._change = MultiStepChange()
-        self._move = partial(_move_key, source, destination, overwrite, wait, self._change)
-        self._page, self._after = ScanPage([], False), b""
+        self._page = ScanPage([], is_last=False)
+        """The keys that have been listed, but not yet moved."""
+        self._after = b""
         self.outcomes: Counter[str] = Counter()
         """The number of keys by outcome: `moved`, `conflict` or `absent`."""
 
@@ -46,22 +50,22 @@ class BucketMove:
 
     async def is_bucket_unknown(self) -> bool:
         """Return whether neither end had any keys. Call this once the move has finished."""
-        return not self.outcomes and not (await self._list_destination()).names
+        if self.outcomes:
+            return False
+        page = await self._destination._scan_page(prefix=b"", after=b"", wait=self._wait)
+        return not page.names
 
     async def _move_batch(self) -> bool:
-        while not self._page.names:
-            if self._page.is_last:
-                return False
-            self._page = await self._list(self._after)
-        batch, rest = self._page.names[:BATCH_SIZE], self._page.names[BATCH_SIZE:]
-        self._page, self._after = ScanPage(rest, self._page.is_last), batch[-1]
-        keys = iter(batch)
+        batch = await self._next_batch()
+        if not batch:
+            return False
+        keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.
         failures: list[MicroosError] = []
 
         async def work() -> None:
             try:
                 for key in keys:
-                    outcome = await self._move(key)
+                    outcome = await self._move_key(key)
                     self.outcomes[outcome] += 1
             except UncertainError as error:  # Its own advice, to read the key, doesn't apply.
                 advice = "the move is incomplete because a write wasn't confirmed; run it again"
@@ -77,37 +81,67 @@ class BucketMove:
             raise failures[0]
         return True
 
+    async def _next_batch(self) -> list[bytes]:
+        """Take the next keys of the source, or return an empty list if there are none left."""
+        while not self._page.names:
+            if self._page.is_last:
+                return []
+            self._page = await self._source._scan_page(b"", self._after, self._wait)
+        batch = self._page.names[:BATCH_SIZE]
+        self._page = ScanPage(self._page.names[BATCH_SIZE:], self._page.is_last)
+        self._after = batch[-1]
+        return batch
 
-async def _move_key(
-    source: Bucket[Any],
-    destination: Bucket[Any],
-    overwrite: bool,
-    wait: float,
-    change: MultiStepChange,
-    key: bytes,
-) -> str:
-    entry = await source._read(key, False, wait)
-    if entry is None or is_tombstone(entry):
-        return "absent"
-    options: dict[str, Any] = {"version": None, "consistency_one": False, "wait": wait}
-    write = partial(destination._write, key, value_of(entry), expiry_of(entry), **options)
-    try:
-        await write(condition=None if overwrite else Version(0))
-    except ConflictError:
-        found = await destination._read(key, False, wait)
-        if found is None or value_of(found) != value_of(entry):
+    async def _move_key(self, key: bytes) -> str:
+        """Move one key, and return the outcome."""
+        entry = await self._source._read(key, consistency_one=False, wait=self._wait)
+        if entry is None or is_tombstone(entry):
+            return "absent"
+        if not await self._copy(key, entry):
             return "conflict"
+        self._change.progress = "some keys have reached the destination"
+        # Without the condition, the delete would lose a write that came after the read above.
+        copied_version = version_to_int(visible_version_of(entry))
+        try:
+            await self._write(self._source, key, value=None, ttl_ms=0, condition=copied_version)
+        except ConflictError as error:
+            if error.reason != "absent":  # Otherwise, it has just expired.
+                return "conflict"
+        return "moved"
+
+    async def _copy(self, key: bytes, entry: bytes) -> bool:
+        """Write an entry to the destination, or return False if another value is in its way."""
+        write = partial(self._write, self._destination, key, value_of(entry), expiry_of(entry))
+        condition = None if self._overwrite else Version(0)
+        with suppress(ConflictError):
+            await write(condition)
+            return True
+
+        existing = await self._destination._read(key, consistency_one=False, wait=self._wait)
+        if existing is None or value_of(existing) != value_of(entry):
+            return False
         # Rewrite an equal value, because it may expire sooner, or be about to be deleted by a move
         # in the opposite direction.
         try:
-            await write(condition=version_to_int(visible_version_of(found)))
+            await write(version_to_int(visible_version_of(existing)))
         except ConflictError:
-            return "conflict"
-    change.progress = "some keys have reached the destination"
-    try:
-        version = version_to_int(visible_version_of(entry))
-        await source._write(key, None, 0, condition=version, **options)
-    except ConflictError as error:
-        if error.reason != "absent":  # Otherwise, it has just expired.
-            return "conflict"
-    return "moved"
+            return False
+        return True
+
+    async def _write(
+        self,
+        bucket: Bucket[Any],
+        key: bytes,
+        value: bytes | None,
+        ttl_ms: int,
+        condition: Version | None,
+    ) -> None:
+        await bucket._write(
+            key,
+            value,
+            ttl_ms,
+            condition=condition,
+            version=None,
+            consistency_one=False,
+            wait=self._wait,
+        )

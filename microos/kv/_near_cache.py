@@ -28,7 +28,7 @@ Consistency" (SOSP 1989). Unlike there, writers never wait for leases, so stalen
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Any
 
@@ -38,6 +38,7 @@ from microos._telemetry.metric import Counter, Gauge
 from microos.kv._watches import KeyWatches, StreamLease
 from microos.ring.entry import HEADER_SIZE, expiry_of, is_newer, is_tombstone, value_of
 from microos.ring.quorum import quorum_size
+from microos.ring.ring import ReplicaOwner
 
 RECORD_OVERHEAD = 2048
 """The measured bytes that a cached key and its watch use, in addition to the name and value."""
@@ -61,10 +62,29 @@ class NearRecord:
         self.quorum = 1
         self.size = RECORD_OVERHEAD + len(name)
 
+    @property
+    def is_reservation(self) -> bool:
+        return self.expires == -inf
+
+    def set_entry(self, entry: bytes | None, read_at: float) -> None:
+        """Take the result of a read that began at `read_at`, according to `Clock.timer`."""
+        self.expires = inf
+        if entry is None:
+            return
+        self.head = entry[:HEADER_SIZE]
+        if is_tombstone(entry):
+            return
+        self.value = value_of(entry)
+        self.size += len(self.value)
+        if ttl_ms := expiry_of(entry):
+            # The remaining TTL was rounded to milliseconds on its way here.
+            self.expires = read_at + (ttl_ms - 1) / 1000.0
+
     def is_superseded_by(self, head: bytes | None) -> bool:
         return head is not None and is_newer(head, self.head)
 
     def matches(self, head: bytes | None) -> bool:
+        """Return whether a header, or None for no entry, describes the state that is cached."""
         if head is None or self.head is None:
             return head is None and self.value is None  # The tombstone may have been purged.
         return not (is_newer(head, self.head) or is_newer(self.head, head))
@@ -120,11 +140,13 @@ class NearCache:
             record = self._records.get(name)
             if record is None:
                 return None
-            now, missing = self.timer(), record.quorum
+            # Checking the leases here, on the reader's clock, means that no timer has to fire.
+            now = self.timer()
+            leases_needed = record.quorum
             for lease in record.leases:
                 if now < lease.until:
-                    missing -= 1
-            if missing > 0 or now >= record.expires:
+                    leases_needed -= 1
+            if leases_needed > 0 or now >= record.expires:
                 return None
             self._records.move_to_end(name)
             return record
@@ -134,24 +156,22 @@ class NearCache:
         with shared_state.lock:
             record = self._records.get(name)
             if record is None:
-                self._insert(name, record := NearRecord(slot, name))
+                record = NearRecord(slot, name)
+                self._insert(name, record)
             return record
 
     def fill(self, name: bytes, token: NearRecord, entry: bytes | None, started: float) -> None:
         """Cache the result of a quorum read that began at `started`, according to `timer`."""
         record = NearRecord(token.slot, name)
-        record.expires = inf
-        if entry is not None:
-            record.head = entry[:HEADER_SIZE]
-            if not is_tombstone(entry):
-                record.value = value_of(entry)
-                record.size += len(record.value)
-                if ttl_ms := expiry_of(entry):
-                    # The remaining TTL was rounded to milliseconds on its way here.
-                    record.expires = started + (ttl_ms - 1) / 1000.0
+        record.set_entry(entry, started)
         with shared_state.lock:
-            is_cached = started < token.expires and token.matches(record.head)
-            if self._records.get(name) is token and not is_cached:
+            # A local write that ended during the read has removed the token. The entry may predate
+            # that write, and so may the owners' last reports, which would then vouch for it. Any
+            # other record under this name comes from another read, so it doesn't count.
+            is_reserved = self._records.get(name) is token
+            # Replacing a record with an equal one would only discard its leases.
+            is_already_cached = started < token.expires and token.matches(record.head)
+            if is_reserved and not is_already_cached:
                 self._remove(name)
                 if record.size <= self._size_max:
                     self._insert(name, record)
@@ -175,8 +195,9 @@ class NearCache:
         self._records[name] = record
         self._size += record.size
         while self._size > self._size_max or len(self._records) > limits.KV_NEAR_CACHE_KEYS:
-            self._remove(next(iter(self._records)), "evicted")
-        if record.expires > -inf:
+            least_recently_used = next(iter(self._records))
+            self._remove(least_recently_used, "evicted")
+        if not record.is_reservation:
             self._changed[name] = None
 
     def _remove(self, name: bytes, reason: str = "") -> None:
@@ -186,7 +207,7 @@ class NearCache:
             self._changed[name] = None
         else:
             self._changed.pop(name, None)
-        if reason and record.expires > -inf:
+        if reason and not record.is_reservation:
             self._dropped.labels(reason).inc()
 
     def _schedule_update(self) -> None:
@@ -207,7 +228,8 @@ class NearCache:
         """Watch the keys that have been cached, and release those that have been dropped."""
         with shared_state.lock:
             self._is_update_pending = False
-            changed, self._changed = self._changed, {}
+            changed = self._changed
+            self._changed = {}
             for name in changed:
                 record = self._records.get(name)
                 if record is not None and name not in self._watched:
@@ -227,26 +249,40 @@ class NearCache:
         with shared_state.lock:
             for name in names:
                 record = self._records.get(name)
-                if record is None or record.expires == -inf or name not in self._watched:
-                    continue
-                key, owners = self._watches.key(name), replica_sets[record.slot]
-                leases = [
-                    lease for owner, lease in key.leases.items() if record.matches(key.heads[owner])
-                ]
-                if any(map(record.is_superseded_by, key.heads.values())):
-                    self._remove(name, "invalidated")
-                elif len(owners) == 1 and len(leases) >= quorum_size(len(owners[0])):
-                    record.leases, record.quorum = tuple(leases), quorum_size(len(owners[0]))
-                elif record.leases:
-                    self._remove(name, "unconfirmed")
+                if record is not None and not record.is_reservation and name in self._watched:
+                    self._revalidate_record(name, record, replica_sets[record.slot])
         self._schedule_update()
+
+    def _revalidate_record(
+        self, name: bytes, record: NearRecord, replica_sets: Sequence[Sequence[ReplicaOwner]]
+    ) -> None:
+        """Give a record the leases that vouch for it, or drop it. The caller holds the lock."""
+        key = self._watches.key(name)
+        if any(map(record.is_superseded_by, key.heads.values())):
+            self._remove(name, "invalidated")
+            return
+
+        leases = [lease for owner, lease in key.leases.items() if record.matches(key.heads[owner])]
+        is_migrating = len(replica_sets) > 1
+        quorum = quorum_size(len(replica_sets[0]))
+        if not is_migrating and len(leases) >= quorum:
+            record.leases = tuple(leases)
+            record.quorum = quorum
+        elif record.leases:
+            # It has lost its quorum. A record that never had one stays, to wait for more reports.
+            self._remove(name, "unconfirmed")
 
     def count_declined(self, count: int) -> None:
         self._declined.inc(count)
 
     def _on_ring_change(self) -> None:
-        before, self._ring = self._ring.positions, self._kernel.ring.current()[0]
+        before = self._ring.positions
+        self._ring = self._kernel.ring.current()[0]
         after = self._ring.positions
         with shared_state.lock:
-            moved = [name for name, r in self._records.items() if before[r.slot] != after[r.slot]]
+            moved = [
+                name
+                for name, record in self._records.items()
+                if before[record.slot] != after[record.slot]
+            ]
         self.invalidate(moved, "unconfirmed")

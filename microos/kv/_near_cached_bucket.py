@@ -6,7 +6,9 @@ from collections.abc import Collection, Mapping
 from typing import Any, TypeVar
 
 from microos._execution.handle import in_caller
-from microos.kv._bucket import BucketOptions, ConsistencyLevel, K, _encode_key, values_of
+from microos.kv._arguments import encode_key
+from microos.kv._bucket import BucketOptions, ConsistencyLevel, K
+from microos.kv._bulk import values_of
 from microos.kv._near_cache import NearRecord
 from microos.kv._ring_bucket import RingBucket
 from microos.ring.ring import slot_of
@@ -30,8 +32,8 @@ class NearCachedBucket(RingBucket[T]):
         if consistency is not None:
             return None
         if timeout is not None:
-            self._resolve_timeout(timeout)
-        record = self._cache.get(self._prefix + _encode_key(key))
+            self._resolve_timeout(timeout)  # An invalid timeout is an error even on a hit.
+        record = self._cache.get(self._prefix + encode_key(key))
         if record is None:
             self._count_miss()
         else:
@@ -83,16 +85,17 @@ class NearCachedBucket(RingBucket[T]):
         timeout: float | None = None,
     ) -> dict[K, T]:
         """Like `Bucket.get_many`, but use the near cache unless `consistency` is given."""
-        if isinstance(keys, str | bytes) or not keys:
+        if isinstance(keys, str | bytes) or not keys:  # Leave the validation to the base class.
             return await super().get_many(keys, consistency=consistency, timeout=timeout)
         records = {key: self._find(key, consistency, timeout) for key in keys}
-        found: dict[K, T] = {}
-        if missed := [key for key, record in records.items() if record is None]:
-            found = await super().get_many(missed, consistency=consistency, timeout=timeout)
+        values: dict[K, T] = {}
+        missed = [key for key, record in records.items() if record is None]
+        if missed:
+            values = await super().get_many(missed, consistency=consistency, timeout=timeout)
         for key, record in records.items():
             if record is not None and record.value is not None:
-                found[key] = self._decode_value(key, record.value)
-        return {key: found[key] for key in records if key in found}
+                values[key] = self._decode_value(key, record.value)
+        return {key: values[key] for key in records if key in values}  # In the caller's order.
 
     # A read from a single replica never fills the cache, because it may miss a local write.
 
@@ -100,7 +103,9 @@ class NearCachedBucket(RingBucket[T]):
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         if consistency_one:
             return await super()._read(key, consistency_one, wait)
-        token, started = self._reserve(key), self._cache.timer()
+        # Reserve before reading, so that a local write during the read prevents the fill.
+        token = self._reserve(key)
+        started = self._cache.timer()
         entry = await super()._read(key, consistency_one, wait)
         self._cache.fill(self._prefix + key, token, entry, started)
         return entry
@@ -112,7 +117,8 @@ class NearCachedBucket(RingBucket[T]):
         if consistency_one:
             return await super()._read_values(names, consistency_one, wait)
         keys = list(names.values())
-        tokens, started = [self._reserve(key) for key in keys], self._cache.timer()
+        tokens = [self._reserve(key) for key in keys]
+        started = self._cache.timer()
         entries = await self._read_all(keys, consistency_one, wait)
         for key, token, entry in zip(keys, tokens, entries, strict=True):
             self._cache.fill(self._prefix + key, token, entry, started)

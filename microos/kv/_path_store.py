@@ -62,7 +62,9 @@ class PathStore(StoreCoordinator):
         super().__init__(path.calls, driver.recorder, driver.durations, path.on_error)
         self._driver = driver
         self._node_id = node.node_id
-        self._me = ReplicaOwner(NodeId(node.node_id[: -2 * WRITER_BYTES] + writer.hex()), node.boot)
+        # Replace the writer ID at the end of the node ID, which has two hex digits for each byte.
+        own_id = NodeId(node.node_id[: -2 * WRITER_BYTES] + writer.hex())
+        self._me = ReplicaOwner(own_id, node.boot)
         self._status: StoreStatus | None = None
         self._alarm = TimerAlarm(
             path.scheduler, self._deadline, self._wake, path.scheduler.catch_up_max
@@ -72,18 +74,25 @@ class PathStore(StoreCoordinator):
 
     def refresh(self) -> None:
         """Catch up with the node's view of the ring and the members."""
-        before, status, now = self._status, self._driver.status, self.scheduler.now()
-        if status is None or status is before or self._is_closed:
+        previous = self._status
+        status = self._driver.status  # The node's thread may replace it, so read it only once.
+        now = self.scheduler.now()
+        if status is None or status is previous or self._is_closed:
             return
-        self._status, core = status, self._core
-        if core is None or before is None or status.create_core is not before.create_core:
+        self._status = status
+
+        core = self._core
+        # The node publishes another `create_core` whenever it replaces its own core.
+        if core is None or previous is None or status.create_core is not previous.create_core:
             self._fail_all(HISTORY_REPLACED)
             last_operation = 0 if core is None else core.last_operation
             core = self._core = status.create_core(self._me, last_operation, status.replica)
             self._advance_clock(core, self._driver.latest_timestamp())
-        zones = status.members.zones
-        own_zone = {self._me.node_id: zones.get(self._node_id, "")}
-        core.receive(msgspec.structs.replace(status.members, zones={**zones, **own_zone}), now)
+
+        # No member has this core's ID, so tell the core that it is in the node's zone.
+        zones = dict(status.members.zones)
+        zones[self._me.node_id] = zones.get(self._node_id, "")
+        core.receive(msgspec.structs.replace(status.members, zones=zones), now)
         core.receive(RingChanged(status.ring), now)
         self._pump(core)
 
@@ -102,8 +111,10 @@ class PathStore(StoreCoordinator):
 
     def _deadline(self) -> float:
         # Without replicas, the core's periodic timers have nothing to do.
-        deadline = inf if self._core is None else self._core.deadline
-        return deadline if self._core is not None and self._core.in_flight else inf
+        if self._core is None:
+            return inf
+        deadline = self._core.deadline
+        return deadline if self._core.in_flight else inf
 
     def _wake(self) -> None:
         assert self._core is not None

@@ -36,20 +36,21 @@ class BucketQueues:
 
     async def put(self, name: str, message: bytes, capacity: int) -> bool:
         """Append a message, or return False if the queue holds `capacity` messages already."""
-        id = self._runtime.entropy(12).hex()
+        message_id = self._runtime.entropy(12).hex()
 
         def append(index: _Index) -> _Index:
             now = self._runtime.clock.wall()
             live = [(other, expires_at) for other, expires_at in index if expires_at > now]
             if len(live) >= capacity:
                 raise _QueueFullError
-            return [*live, (id, now + self._expiry)]
+            return [*live, (message_id, now + self._expiry)]
 
-        await self._messages.put(f"{name}/{id}", message, ttl=self._expiry)
+        # Store the message first, or a reader could take its ID and find nothing.
+        await self._messages.put(f"{name}/{message_id}", message, ttl=self._expiry)
         try:
             await self._indexes.update(name, append, initial=[], ttl=self._expiry)
         except _QueueFullError:
-            await self._messages.delete(f"{name}/{id}")
+            await self._messages.delete(f"{name}/{message_id}")
             return False
         return True
 
@@ -71,9 +72,9 @@ class BucketQueues:
         await self._indexes.update(name, pop, initial=[], ttl=self._expiry)
         if not taken:
             return None
-        [(id, _)] = taken
-        message = await self._messages.get(f"{name}/{id}")
-        await self._messages.delete(f"{name}/{id}")
+        [(message_id, _)] = taken
+        message = await self._messages.get(f"{name}/{message_id}")
+        await self._messages.delete(f"{name}/{message_id}")
         return message
 
     async def clear(self) -> None:

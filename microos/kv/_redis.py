@@ -33,7 +33,7 @@ from contextlib import suppress
 from hashlib import sha1
 from math import inf
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 import redis
@@ -148,6 +148,66 @@ Address = tuple[str, int]
 Command = tuple[Any, ...]
 
 
+class _PrimaryReport(NamedTuple):
+    """One primary's contribution to the `BucketBackend` attributes of the same names."""
+
+    volatility: str
+    evicts: bool = False
+
+
+class _RedisBatch:
+    """The commands of one `execute` call, which refers to each by its index, and their replies."""
+
+    def __init__(self, commands: list[Command]) -> None:
+        self._commands = commands
+        self.replies: list[Any] = [None] * len(commands)
+        """The latest reply to each command, which may be an exception."""
+        self.redirects: dict[int, Address] = {}
+        """Where to send each command that has had an ASK response."""
+
+    def pipeline(self, indexes: list[int]) -> list[Command]:
+        """Return what to send to a server in order to run these commands."""
+        pipeline: list[Command] = []
+        for index in indexes:
+            if index in self.redirects:
+                # A server that is still importing a hash slot serves it only after ASKING.
+                pipeline.append((b"ASKING",))
+            pipeline.append(self._commands[index])
+        return pipeline
+
+    def receive(
+        self, server: Address, indexes: list[int], replies: list[Any], slots: list[Address] | None
+    ) -> list[int]:
+        """Take the replies to a pipeline, and return the indexes of the commands to send again.
+
+        Those are only the commands that the server says it didn't run, so no write runs twice.
+
+        Args:
+            slots: The slot map, which MOVED responses correct, or None for a standalone server.
+        """
+        not_run = []
+        remaining = iter(replies)
+        for index in indexes:
+            if index in self.redirects:
+                next(remaining)  # Skip the reply to ASKING.
+            reply = self.replies[index] = next(remaining)
+            if isinstance(reply, NoScriptError):
+                # EVAL also makes the server cache the script, for the next EVALSHA.
+                _, digest, *arguments = self._commands[index]
+                self._commands[index] = (b"EVAL", _SCRIPTS[digest], *arguments)
+                not_run.append(index)
+            elif isinstance(reply, AskError):  # `MovedError` is a subclass.
+                own_host, _ = server
+                target = (reply.host or own_host, reply.port)
+                if isinstance(reply, MovedError) and slots is not None:
+                    slots[reply.slot_id] = target
+                    self.redirects.pop(index, None)
+                else:
+                    self.redirects[index] = target
+                not_run.append(index)
+        return not_run
+
+
 class RedisBackend(BucketBackend):
     """A client for one server or, if that server belongs to a cluster, for the whole cluster.
 
@@ -162,27 +222,15 @@ class RedisBackend(BucketBackend):
     )
 
     def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
-        parts = urlsplit(url)
-        query = parse_qs(parts.query)
-        # A `#` or `?` in the password would end the authority. The host would then be localhost
-        # or, after an `@`, a part of the password, which errors would quote.
-        is_truncated = "@" in parts.fragment or ("@" in url and "@" not in parts.netloc)
-        names = parse_qs(parts.query, keep_blank_values=True)
-        if is_truncated or not all(map(_OPTIONS.fullmatch, names)):
-            raise ValueError
-        options: Any = parse_url(re.sub("^valkey", "redis", url))  # type: ignore[no-untyped-call]
-        durable, evict = options.pop("durable", "false"), options.pop("evict", "false")
-        if {durable, evict} - {"true", "false"} or not re.fullmatch(r"/?\d*", parts.path):
-            raise ValueError
+        options = _parse_options(url)
+        self._is_declared_durable = _pop_flag(options, "durable")
+        self.accepts_eviction = _pop_flag(options, "evict")
         host = options.pop("host", "localhost")
         port = options.pop("port", 6379)
         if options.pop("connection_class", None) is redis.SSLConnection:
             options["url_host"] = host
-        self._is_declared_durable = durable == "true"
-        self.accepts_eviction = evict == "true"
         self._prefix: bytes = options.pop("prefix", default_prefix).encode()
-        self._seeds = [(host, port), *map(_parse_address, query.get("seed", ()))]
-        options.pop("seed", None)
+        self._seeds = [(host, port), *map(_parse_address, options.pop("seed"))]
         timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
         self._options = {**options, **timeouts, "protocol": 2}
         self._pools = {seed: _RedisPool(seed, self._options) for seed in self._seeds}
@@ -202,57 +250,49 @@ class RedisBackend(BucketBackend):
     # Keys.
 
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
-        commands = list(map(self._command, operations))
-        replies: list[Any] = [None] * len(commands)
-        pending: Sequence[int] = range(len(commands))
-        redirects: dict[int, Address] = {}  # The targets of ASK responses, by operation.
+        batch = _RedisBatch(list(map(self._command, operations)))
+        pending: Sequence[int] = range(len(operations))
         for _ in range(ATTEMPTS_MAX):
-            groups: dict[Address, list[int]] = {}
+            indexes_by_server: dict[Address, list[int]] = {}
             for index in pending:
-                address = redirects.get(index) or self._primary_of(operations[index])
-                groups.setdefault(address, []).append(index)
-            pipelines: dict[Address, list[Command]] = {address: [] for address in groups}
-            for address, indexes in groups.items():
-                for index in indexes:
-                    if index in redirects:
-                        pipelines[address].append((b"ASKING",))
-                    pipelines[address].append(commands[index])
-            again = []
-            for address, received in self._exchange(pipelines).items():
-                remaining = iter(received)
-                for index in groups[address]:
-                    if index in redirects:
-                        next(remaining)
-                    reply = replies[index] = next(remaining)
-                    if not isinstance(reply, (NoScriptError, AskError)):
-                        continue
-                    again.append(index)
-                    if isinstance(reply, NoScriptError):
-                        _, digest, *arguments = commands[index]
-                        commands[index] = (b"EVAL", _SCRIPTS[digest], *arguments)
-                        continue
-                    redirects[index] = (reply.host or address[0], reply.port)
-                    if isinstance(reply, MovedError) and (slots := self._slots) is not None:
-                        slots[reply.slot_id] = redirects.pop(index)
-            if not (pending := again):
+                address = batch.redirects.get(index) or self._primary_of(operations[index])
+                indexes_by_server.setdefault(address, []).append(index)
+            pipelines = {
+                address: batch.pipeline(indexes) for address, indexes in indexes_by_server.items()
+            }
+
+            not_run: list[int] = []
+            for address, replies in self._exchange(pipelines).items():
+                not_run += batch.receive(address, indexes_by_server[address], replies, self._slots)
+            if not not_run:
                 break
-        return list(map(_result, operations, replies))
+            pending = not_run
+        return list(map(_result, operations, batch.replies))
 
     def _command(self, operation: BackendOperation) -> Command:
         if isinstance(operation, bytes):
             return b"EVALSHA", _READ, b"1", self._prefix + operation
-        key, ttl_ms = self._prefix + operation.name, operation.ttl_ms
+        key = self._prefix + operation.name
+        ttl_ms = operation.ttl_ms
         data = b"" if operation.value is None else operation.version + operation.value
-        expiry = (b"KEEPTTL",) if ttl_ms is None else (b"PX", ttl_ms) if ttl_ms else ()
+        expiry: Command = ()
+        if ttl_ms is None:
+            expiry = (b"KEEPTTL",)
+        elif ttl_ms:
+            expiry = (b"PX", ttl_ms)
+
         if operation.amount is not None:
             arguments = operation.version, operation.amount, int(operation.keeps_expiry)
             return b"EVALSHA", _INCREMENT, b"1", key, *arguments, *expiry
         if operation.condition is not None:
             return b"EVALSHA", _WRITE_IF, b"1", key, operation.condition, data, *expiry
-        return (b"SET", key, data, *expiry) if data else (b"DEL", key)
+        if operation.value is None:
+            return b"DEL", key
+        return b"SET", key, data, *expiry
 
     def _primary_of(self, operation: BackendOperation) -> Address:
-        if (slots := self._slots) is None:
+        slots = self._slots  # A ping in another thread may replace the map, so read it only once.
+        if slots is None:
             return self._seeds[0]
         name = operation if isinstance(operation, bytes) else operation.name
         return slots[key_slot(self._prefix + name)]
@@ -284,8 +324,10 @@ class RedisBackend(BucketBackend):
     # Pipelines.
 
     def _pool_of(self, address: Address) -> _RedisPool:
-        if (pool := self._pools.get(address)) is not None:
+        pool = self._pools.get(address)
+        if pool is not None:
             return pool
+        # `setdefault` is atomic, so threads that get here together end up with the same pool.
         return self._pools.setdefault(address, _RedisPool(address, self._options))
 
     def _exchange(self, pipelines: dict[Address, list[Command]]) -> dict[Address, list[Any]]:
@@ -304,6 +346,7 @@ class RedisBackend(BucketBackend):
                 continue
             connection.send_pipeline(commands)
             sent.append((pool, connection, len(commands)))
+        # Receive only once everything has been sent, so that the servers work in parallel.
         for pool, connection, count in sent:
             replies[pool.address] = connection.receive_pipeline(count)
             pool.release(connection)
@@ -321,7 +364,7 @@ class RedisBackend(BucketBackend):
     # Topology and configuration.
 
     def ping(self) -> None:
-        is_first = self.volatility is None
+        is_first = self.volatility is None  # No ping has succeeded yet.
         if is_first:
             _check_tls_files(self._options)
         if self._slots is None:  # In a cluster, a replaced primary stops serving by itself.
@@ -336,8 +379,11 @@ class RedisBackend(BucketBackend):
         except redis.RedisError as error:
             self._change_source()
             raise self._ping_error(error) from None
-        self.evicts = any(evicts for evicts, _ in reports)
-        self.volatility = "" if self._is_declared_durable else max(text for _, text in reports)
+        self.evicts = any(report.evicts for report in reports)
+        if self._is_declared_durable:
+            self.volatility = ""
+        else:  # Any reason sorts after the empty string, so one volatile primary is enough.
+            self.volatility = max(report.volatility for report in reports)
 
     def _ping_error(self, error: redis.RedisError) -> MicroosError:
         cause = error.cause if isinstance(error, _NotExecutedError) else error
@@ -369,10 +415,10 @@ class RedisBackend(BucketBackend):
         if self._slots is not None:
             commands += [("ASKING",), ("GET", key)]  # ASKING applies to the next command.
         for reply in self._exchange({address: commands})[address]:
-            has_response = not isinstance(reply, Exception) or isinstance(
-                reply, redis.ResponseError
-            )
-            if isinstance(reply, NoPermissionError) or not has_response:
+            if isinstance(reply, NoPermissionError):
+                raise reply
+            # Other error responses, such as redirects, are expected. A failed connection is not.
+            if isinstance(reply, Exception) and not isinstance(reply, redis.ResponseError):
                 raise reply
 
     def _discover(self) -> list[Address]:
@@ -398,16 +444,21 @@ class RedisBackend(BucketBackend):
             self._source = Random().choice(others)
 
     def _update_slots(self, source: Address, ranges: list[Any]) -> list[Address]:
+        """Adopt a reply to `CLUSTER SLOTS`, close the unused pools, and return the primaries."""
         slots = [source] * REDIS_CLUSTER_HASH_SLOTS
-        for first, last, (host, port, *_), *_ in ranges:
-            primary = (host.decode() if host else source[0], port)
+        source_host, _ = source
+        for first, last, primary_node, *_replicas in ranges:
+            host, port, *_ = primary_node
+            # An empty host stands for the one that the response came from.
+            primary = (host.decode() if host else source_host, port)
             slots[first : last + 1] = [primary] * (last + 1 - first)
         self._source = source
         self._slots = slots
         primaries = list(dict.fromkeys(slots))
         for former in self._pools.copy().keys() - {source, *self._seeds, *primaries}:
             # A scan may be refreshing the map too.
-            if (pool := self._pools.pop(former, None)) is not None:
+            pool = self._pools.pop(former, None)
+            if pool is not None:
                 pool.close()
         return primaries
 
@@ -418,30 +469,65 @@ class RedisBackend(BucketBackend):
             return False
         return b"cluster" in _checked(reply)
 
-    def _inspect(self, address: Address) -> tuple[bool, str]:
-        """Return whether a primary evicts keys, and why it may lose writes, if it may."""
+    def _inspect(self, address: Address) -> _PrimaryReport:
+        """Find out from its configuration how a primary could lose data."""
         reply = self._ask(address, "INFO")
         if _is_denied(reply):
-            return False, "its configuration can't be verified, because INFO is disabled"
+            return _PrimaryReport("its configuration can't be verified, because INFO is disabled")
         info = dict(re.findall(r"(?m)^(\w+):(.*)\r", _checked(reply).decode()))
         if info.get("role") == "slave":
-            raise ReadOnlyError(f"{address[0]}:{address[1]} is a replica, not a primary")
-        if info.get("maxmemory", "0") != "0" and info.get("maxmemory_policy") != "noeviction":
-            return True, "it evicts keys; set `maxmemory-policy noeviction`"
+            host, port = address
+            raise ReadOnlyError(f"{host}:{port} is a replica, not a primary")
+        has_memory_limit = info.get("maxmemory", "0") != "0"
+        if has_memory_limit and info.get("maxmemory_policy") != "noeviction":
+            return _PrimaryReport("it evicts keys; set `maxmemory-policy noeviction`", evicts=True)
         if info.get("aof_enabled") != "1":
-            return False, "it has no append-only file; set `appendonly yes`, `appendfsync always`"
+            return _PrimaryReport(
+                "it has no append-only file; set `appendonly yes`, `appendfsync always`"
+            )
         # A backup with `redis-cli --rdb` is listed as a replica too, but it never comes online.
         if any("state=online" in value for value in info.values()):
-            return False, "it replicates asynchronously, so a failover can lose recent writes"
+            return _PrimaryReport(
+                "it replicates asynchronously, so a failover can lose recent writes"
+            )
+        return _PrimaryReport(self._fsync_problem(address))
+
+    def _fsync_problem(self, address: Address) -> str:
+        """Return why a primary may not sync each write to disk, or an empty string if it does."""
         reply = self._ask(address, "CONFIG", "GET", "*appendfsync*")
         if _is_denied(reply):
-            return False, "its `appendfsync` can't be verified, because CONFIG is disabled"
-        found = _checked(reply)
-        config = dict(zip(found[::2], found[1::2], strict=True))
+            return "its `appendfsync` can't be verified, because CONFIG is disabled"
+        names_and_values = _checked(reply)
+        config = dict(zip(names_and_values[::2], names_and_values[1::2], strict=True))
         for name, value in (("appendfsync", "always"), ("no-appendfsync-on-rewrite", "no")):
             if config.get(name.encode()) != value.encode():
-                return False, f"a power loss can undo recent writes; set `{name} {value}`"
-        return False, ""
+                return f"a power loss can undo recent writes; set `{name} {value}`"
+        return ""
+
+
+def _parse_options(url: str) -> dict[str, Any]:
+    """Validate a URL, and return redis-py's options for it, with a list of addresses as `seed`."""
+    parts = urlsplit(url)
+    # A `#` or `?` in the password would end the authority. The host would then be localhost
+    # or, after an `@`, a part of the password, which errors would quote.
+    is_truncated = "@" in parts.fragment or ("@" in url and "@" not in parts.netloc)
+    names = parse_qs(parts.query, keep_blank_values=True)
+    has_unknown_option = not all(map(_OPTIONS.fullmatch, names))
+    has_invalid_database = not re.fullmatch(r"/?\d*", parts.path)
+    if is_truncated or has_unknown_option or has_invalid_database:
+        raise ValueError
+    redis_url = re.sub("^valkey", "redis", url)
+    options: dict[str, Any] = parse_url(redis_url)  # type: ignore[no-untyped-call]
+    # redis-py keeps only the first value of an option that is repeated.
+    options["seed"] = parse_qs(parts.query).get("seed", [])
+    return options
+
+
+def _pop_flag(options: dict[str, Any], name: str) -> bool:
+    value: str = options.pop(name, "false")
+    if value not in ("true", "false"):
+        raise ValueError
+    return value == "true"
 
 
 def _parse_address(text: str) -> Address:
@@ -462,20 +548,21 @@ def _require_primary(role_check_reply: Any) -> None:
 
 
 def _result(operation: BackendOperation, reply: Any) -> BackendResult:
+    """Convert the final reply to an operation's command."""
     if isinstance(reply, Exception):
         return _translate(reply, is_write=not isinstance(operation, bytes))
     if isinstance(operation, bytes):
         if reply is None:
             return None
         data, ttl_ms = reply
-        return pack_entry(
-            data[:VERSION_SIZE].ljust(VERSION_SIZE),
-            expiry=0 if ttl_ms < 0 else min(ttl_ms or 1, EXPIRY_MAX),
-            flags=0,
-            value=data[VERSION_SIZE:],
-        )
+        # PTTL is negative without a TTL. It can also be 0, which in an entry would mean no expiry.
+        expiry = 0 if ttl_ms < 0 else min(max(ttl_ms, 1), EXPIRY_MAX)
+        # A string that another application has stored may be too short to have a version.
+        version = data[:VERSION_SIZE].ljust(VERSION_SIZE)
+        return pack_entry(version, expiry=expiry, flags=0, value=data[VERSION_SIZE:])
     if operation.amount is not None:
         return None if reply is None else bytes(reply)
+    # `WRITE_IF` returns the version that it found, whether or not it wrote.
     if operation.condition is not None and reply != operation.condition:
         return conflict(version_to_int(operation.condition), version_to_int(reply))
     return operation.version
@@ -683,6 +770,7 @@ class _RedisPool:
         """Take a connection back after its replies have been received."""
         self._record_outcome(connection.failure)
         if connection.failure is not None:
+            # The primary may have changed, so one connection's failure retires all of them.
             for each in self._open.copy():
                 each.is_retired = True
         self._idle.append(connection)
@@ -694,7 +782,7 @@ class _RedisPool:
         if not isinstance(failure, redis.TimeoutError):
             self._next_ping = None
         elif self._next_ping is None:
-            self._next_ping = -inf
+            self._next_ping = -inf  # `require_responsive` pings at its first opportunity.
 
     def follow_host_name(self) -> None:
         """Retire the connections to IP addresses that the host name no longer resolves to."""

@@ -11,16 +11,9 @@ from microos._base.types import Version
 from microos._execution.handle import Executor, in_caller, run_inline
 from microos._security.access import RESERVED_PREFIXES, Authorizer
 from microos.errors import MicroosError, RejectedError, UncertainError
-from microos.kv._bucket import (
-    Bucket,
-    BucketOptions,
-    BulkWrite,
-    batches,
-    bulk_operation_of,
-    is_visible,
-    require_access,
-)
-from microos.kv._coordinator import StoreCoordinator
+from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
+from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
+from microos.kv._coordinator import BeginOperation, StoreCoordinator
 from microos.kv._driver import StoreDriver
 from microos.kv._durable_state_machine import DurableNames
 from microos.kv._near_cache import NearCache
@@ -38,7 +31,9 @@ T = TypeVar("T")
 BUCKETS_MAX = 100
 """The maximum number of bucket names that `Kv.buckets` returns."""
 
-_run, _run_all = StoreCoordinator.run, StoreCoordinator.run_all
+# `run_on_path` calls these with the coordinator of the caller's data path as `self`.
+_run = StoreCoordinator.run
+_run_all = StoreCoordinator.run_all
 
 
 class RingBucket(Bucket[T]):
@@ -108,27 +103,31 @@ class RingBucket(Bucket[T]):
         names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
         deadline = self._driver.deadline_after(wait)
 
-        def begin(start: int, core: StoreCore, now: float) -> int:
+        def read_group(start: int, core: StoreCore, now: float) -> int:
             group = names[start : start + limits.KV_BATCH_MAX]
             return core.get_many(group, consistency_one=consistency_one, deadline=deadline, now=now)
 
-        groups = range(0, len(names), limits.KV_BATCH_MAX)
-        found = await self._run_all(
-            [partial(begin, start) for start in groups], consistency_one, deadline
-        )
-        entries = [entry for group in found for entry in group]
-        rest = [index for index, entry in enumerate(entries) if entry is UNDECIDED]
-        if rest:
-            deadline = self._driver.deadline_after(wait)
-            reads = [self._read_starter(keys[index], consistency_one, deadline) for index in rest]
-            found = await self._run_all(reads, consistency_one, deadline)
-            for index, entry in zip(rest, found, strict=True):
+        starts = range(0, len(names), limits.KV_BATCH_MAX)
+        group_reads = [partial(read_group, start) for start in starts]
+        entries: list[Any] = []
+        for group_entries in await self._run_all(group_reads, consistency_one, deadline):
+            entries += group_entries
+
+        undecided = [index for index, entry in enumerate(entries) if entry is UNDECIDED]
+        if undecided:
+            reread_deadline = self._driver.deadline_after(wait)
+            rereads = [
+                self._read_starter(keys[index], consistency_one, reread_deadline)
+                for index in undecided
+            ]
+            reread_entries = await self._run_all(rereads, consistency_one, reread_deadline)
+            for index, entry in zip(undecided, reread_entries, strict=True):
                 entries[index] = entry
         return entries
 
     async def _run_all(
         self,
-        begin: Sequence[Callable[[StoreCore, float], int]],
+        begin: Sequence[BeginOperation],
         consistency_one: bool,
         deadline: float,
     ) -> list[Any]:
@@ -141,10 +140,9 @@ class RingBucket(Bucket[T]):
                 raise result
         return results
 
-    def _read_starter(
-        self, key: bytes, consistency_one: bool, deadline: float
-    ) -> Callable[[StoreCore, float], int]:
-        slot, name = slot_of(self._seed, key), self._prefix + key
+    def _read_starter(self, key: bytes, consistency_one: bool, deadline: float) -> BeginOperation:
+        slot = slot_of(self._seed, key)
+        name = self._prefix + key
 
         def begin(core: StoreCore, now: float) -> int:
             return core.get(slot, name, consistency_one=consistency_one, deadline=deadline, now=now)
@@ -168,35 +166,23 @@ class RingBucket(Bucket[T]):
         if condition is None:
             begin = self._write_starter(key, value, ttl_ms, version, consistency_one, deadline)
         else:
-            required = condition
-            slot, name, flags = slot_of(self._seed, key), self._prefix + key, self._flags
-
-            def begin(core: StoreCore, now: float) -> int:
-                return core.write_if(
-                    slot,
-                    name,
-                    value,
-                    ttl_ms=ttl_ms,
-                    condition=required,
-                    deadline=deadline,
-                    now=now,
-                    flags=flags,
-                )
+            begin = self._conditional_write_starter(key, value, ttl_ms, condition, deadline)
 
         operation = "delete" if value is None else "put"
+        size = len(value or b"")
         try:
-            written = await self._driver.run_on_path(
+            new_version = await self._driver.run_on_path(
                 _run,
                 f"{operation} {self.name}",
                 begin,
                 deadline,
-                len(value or b""),
+                size,
                 consistency_one=consistency_one,
             )
         finally:
-            self._invalidate((key,))
-        assert isinstance(written, int)
-        return Version(written)
+            self._invalidate((key,))  # Even a failed or cancelled write may have taken effect.
+        assert isinstance(new_version, int)
+        return Version(new_version)
 
     @in_caller
     async def _write_all(
@@ -233,8 +219,9 @@ class RingBucket(Bucket[T]):
         version: Version | None,
         consistency_one: bool,
         deadline: float,
-    ) -> Callable[[StoreCore, float], int]:
-        slot, name, flags = slot_of(self._seed, key), self._prefix + key, self._flags
+    ) -> BeginOperation:
+        slot = slot_of(self._seed, key)
+        name = self._prefix + key
 
         def begin(core: StoreCore, now: float) -> int:
             return core.put(
@@ -246,7 +233,27 @@ class RingBucket(Bucket[T]):
                 version=version,
                 deadline=deadline,
                 now=now,
-                flags=flags,
+                flags=self._flags,
+            )
+
+        return begin
+
+    def _conditional_write_starter(
+        self, key: bytes, value: bytes | None, ttl_ms: int, condition: Version, deadline: float
+    ) -> BeginOperation:
+        slot = slot_of(self._seed, key)
+        name = self._prefix + key
+
+        def begin(core: StoreCore, now: float) -> int:
+            return core.write_if(
+                slot,
+                name,
+                value,
+                ttl_ms=ttl_ms,
+                condition=condition,
+                deadline=deadline,
+                now=now,
+                flags=self._flags,
             )
 
         return begin
@@ -261,14 +268,16 @@ class RingBucket(Bucket[T]):
     ) -> None:
         self._check("kv.write")
         self._check("kv.read")
-        slot, name = slot_of(self._seed, key), self._prefix + key
-        driver, deadline = self._driver, self._driver.deadline_after(wait)
+        slot = slot_of(self._seed, key)
+        name = self._prefix + key
+        driver = self._driver
+        deadline = driver.deadline_after(wait)
 
         async def update(store: StoreCoordinator) -> None:
             run_operation = partial(store.run, f"update {self.name}")
             target = RingUpdateTarget(run_operation, slot, name, self._flags)
-            left = deadline - driver.deadline_after(0.0)
-            await driver.updates.update(store.scheduler, name, target, change, left, run=run)
+            time_left = deadline - self._now()
+            await driver.updates.update(store.scheduler, name, target, change, time_left, run=run)
 
         try:
             # A thread that ran the application's function itself couldn't give up at the deadline.
@@ -286,8 +295,12 @@ class RingBucket(Bucket[T]):
     ) -> int:
         self._check("kv.write")
         self._check("kv.read")
-        slot, name = slot_of(self._seed, encoded_key), self._prefix + encoded_key
-        increment = Increment(amount, ttl_to_ms(ttl or self._ttl), ttl is None, bool(self._flags))
+        slot = slot_of(self._seed, encoded_key)
+        name = self._prefix + encoded_key
+        ttl_ms = ttl_to_ms(ttl or self._ttl)
+        increment = Increment(
+            amount, ttl_ms, keeps_expiry=ttl is None, is_evictable=self._flags == EVICTABLE
+        )
         deadline = self._driver.deadline_after(wait)
 
         def begin(core: StoreCore, now: float) -> int:
@@ -298,6 +311,7 @@ class RingBucket(Bucket[T]):
         except RejectedError as error:
             if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
                 raise
+            # Raise what `update` would: a sum that can't be encoded is a `TypeError` there.
             kind = TypeError if error.reason == OVERFLOW else RejectedError
             raise kind(f"bucket {self.name!r}, key {key!r}: {error}") from None
         except UncertainError as error:
@@ -313,20 +327,22 @@ class RingBucket(Bucket[T]):
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         self._check("kv.read")
-        first, last = self._prefix + prefix, self._prefix + after if after else b""
+        name_prefix = self._prefix + prefix
+        after_name = self._prefix + after if after else b""
         deadline = self._driver.deadline_after(wait)
 
         def begin(core: StoreCore, now: float) -> int:
-            return core.scan(first, last, deadline=deadline, now=now)
+            return core.scan(name_prefix, after_name, deadline=deadline, now=now)
 
         page = await self._driver.run(f"scan {self.name}", begin, deadline)
         assert isinstance(page, ScanPage)
-        cut = len(self._prefix)
-        return ScanPage([name[cut:] for name in page.names], page.is_last)
+        keys = [name.removeprefix(self._prefix) for name in page.names]
+        return ScanPage(keys, page.is_last)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         self._check("kv.read")
-        slot, name = slot_of(self._seed, key), self._prefix + key
+        slot = slot_of(self._seed, key)
+        name = self._prefix + key
         return await self._driver.wait_for_newer(slot, name, known[:HEADER_SIZE])
 
     def _now(self) -> float:
@@ -345,19 +361,21 @@ class InternalBucket(RingBucket[T]):
 
 async def find_buckets(driver: StoreDriver, access: Authorizer, deadline: float) -> list[str]:
     """Return the first names of the in-memory buckets that the current actor may read."""
-    found: list[str] = []
-    after, page = b"", ScanPage([], False)
-    while not page.is_last and len(found) < BUCKETS_MAX:
 
-        def begin(core: StoreCore, now: float, after: bytes = after) -> int:
-            return core.scan(b"", after, deadline=deadline, now=now)
+    def scan(after: bytes, core: StoreCore, now: float) -> int:
+        return core.scan(b"", after, deadline=deadline, now=now)
 
-        page = cast(ScanPage, await driver.run("find buckets", begin, deadline))
-        names = sorted({name.partition(SEPARATOR)[0] for name in page.names})
-        found += [name for name in map(bytes.decode, names) if is_visible(access, name)]
-        # Skip past all remaining keys of the last bucket.
-        after = names[-1] + b"\1" if names else after
-    return found
+    visible: list[str] = []
+    after = b""
+    while len(visible) < BUCKETS_MAX:
+        page = cast(ScanPage, await driver.run("find buckets", partial(scan, after), deadline))
+        buckets = sorted({name.partition(SEPARATOR)[0] for name in page.names})
+        visible += [bucket for bucket in map(bytes.decode, buckets) if is_visible(access, bucket)]
+        if page.is_last:
+            break
+        if buckets:
+            after = buckets[-1] + b"\1"  # The separator is 0, so this skips its other keys.
+    return visible
 
 
 def durable_bucket_error(bucket: str) -> RejectedError:

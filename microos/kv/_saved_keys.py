@@ -19,6 +19,7 @@ from contextlib import suppress
 
 import trio
 
+from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import SAVED_KEYS
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
@@ -26,11 +27,10 @@ from microos._storage.files import TEMPORARY_SUFFIX, read_file, wrap_os_errors
 from microos._telemetry.log_record import log_event
 from microos.errors import MicroosError, StorageError
 from microos.kv._driver import StoreDriver
-from microos.kv._handover import INTERNAL_PREFIX, is_ring_in_directory, recipients_of
+from microos.kv._handover import count_application_keys, is_ring_in_directory, recipients_of
 from microos.ring.epochs import RestoreRing
 from microos.ring.ring import SLOTS
 from microos.ring.saved import ReplicaMerge, UnusableReplicasError, current_owners, freeze
-from microos.ring.store import EntryStore
 
 POLL_INTERVAL = 0.02
 """Seconds between checks whether the other workers have saved their keys."""
@@ -73,19 +73,24 @@ class SavedKeys:
         if write_file is None or recipients_of(kernel) or not is_ring_in_directory(kernel):
             return False
         ring = kernel.ring.current()[0]
-        # A node without slots has handed everything over to workers that are now saving it.
-        is_saved = kernel.ring.owner not in ring.holdings or await self._write(write_file)
+        if kernel.ring.owner in ring.holdings:
+            is_saved = await self._write(write_file)
+        else:
+            is_saved = True  # It has handed everything over to workers that are now saving it.
 
         # Keep the directory locked until all files are there, or its next holder would find an
         # incomplete set and discard it.
-        nodes = {owner.node_id for owner in current_owners(ring)}
+        owner_ids = {owner.node_id for owner in current_owners(ring)}
         with self._clock.timeout_at(self._clock.now() + kernel.settings.shutdown.stall_timeout):
-            while any(
-                view.node_id in nodes and view.is_up and view.stage in ("working", "drained")
-                for view in kernel.members.adverts.views()
-            ):
+            while self._has_any_yet_to_save(owner_ids):
                 await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
         return is_saved
+
+    def _has_any_yet_to_save(self, node_ids: set[NodeId]) -> bool:
+        return any(
+            view.node_id in node_ids and view.is_up and view.stage in ("working", "drained")
+            for view in self._kernel.members.adverts.views()
+        )
 
     async def _write(self, write_file: Callable[[str, Sequence[bytes]], Awaitable[None]]) -> bool:
         """Freeze this node's replicas, and return whether their file could be written."""
@@ -101,7 +106,8 @@ class SavedKeys:
             log_event(kernel.telemetry.emit, "error", "kv.keys_not_saved", reason=str(error))
         else:
             is_saved = True
-            log_event(kernel.telemetry.emit, "info", "kv.keys_saved", keys=_count(replica.store))
+            keys = count_application_keys(replica.store)
+            log_event(kernel.telemetry.emit, "info", "kv.keys_saved", keys=keys)
         kernel.members.adverts.set_stage("frozen")
         return is_saved
 
@@ -178,6 +184,7 @@ class SavedKeys:
             self._driver.hand_over_on_stop()
         while kernel.ring.is_restoring:
             ring = kernel.ring.current()[0]
+            # If a slot has other owners by now, they may hold writes that the files lack.
             if any(ring.current(slot) != merge.ring.current(slot) for slot in range(SLOTS)):
                 replica.restored = None
                 raise UnusableReplicasError("other nodes have taken over the ring")
@@ -191,7 +198,7 @@ class SavedKeys:
 
     def _report(self, merge: ReplicaMerge) -> None:
         emit = self._kernel.telemetry.emit
-        log_event(emit, "info", "kv.keys_restored", keys=_count(merge.store))
+        log_event(emit, "info", "kv.keys_restored", keys=count_application_keys(merge.store))
         if merge.has_clock_gone_back:
             log_event(
                 emit,
@@ -202,7 +209,3 @@ class SavedKeys:
                     "have been dropped; synchronize the clock before the application starts"
                 ),
             )
-
-
-def _count(store: EntryStore) -> int:
-    return store.count_values() - store.count_values(INTERNAL_PREFIX)

@@ -88,8 +88,10 @@ class TtlClock:
         reading = command.reading
         if self.is_running(stamp) or reading.term != (stamp.epoch, stamp.term):
             return False
+        # The reading is already this old, because the command took time to reach the log.
         delay = max(0, stamp.time // 1000 - command.log_time)
         if is_in_use:
+            # The clock never goes backward, even if the leader's wall clock has.
             self.time = max(self.time, self._time_of(command) + delay)
         else:
             # Leaders don't resume a clock that nothing uses, so nobody has kept these up to date.

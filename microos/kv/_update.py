@@ -32,21 +32,27 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
     flags: int
 
     async def read(self, deadline: float) -> bytes | None:
-        slot, name = self.slot, self.name
-        entry = await self.run(
-            lambda core, now: core.begin_update(slot, name, deadline=deadline, now=now), deadline, 0
-        )
+        def begin(core: StoreCore, now: float) -> int:
+            return core.begin_update(self.slot, self.name, deadline=deadline, now=now)
+
+        entry = await self.run(begin, deadline, 0)
         assert entry is None or isinstance(entry, bytes)
         return entry
 
     async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
         assert after is not None
-        value, ttl_ms = value_of(after), expiry_of(after)
-        is_absent = before is None or is_tombstone(before)
-        condition = Version(0) if is_absent else version_to_int(visible_version_of(before))
-        keeps_expiry = before is not None and not is_absent and ttl_ms == expiry_of(before)
-        await self.run(
-            lambda core, now: core.write_if(
+        value = value_of(after)
+        ttl_ms = expiry_of(after)
+        if before is None or is_tombstone(before):
+            condition = Version(0)
+            keeps_expiry = False
+        else:
+            condition = version_to_int(visible_version_of(before))
+            # Rewriting an unchanged TTL would extend it by the time that the update took.
+            keeps_expiry = ttl_ms == expiry_of(before)
+
+        def begin(core: StoreCore, now: float) -> int:
+            return core.write_if(
                 self.slot,
                 self.name,
                 value,
@@ -57,10 +63,9 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
                 is_update=True,
                 keeps_expiry=keeps_expiry,
                 flags=self.flags,
-            ),
-            deadline,
-            len(value),
-        )
+            )
+
+        await self.run(begin, deadline, len(value))
 
     async def confirm(self, before: bytes | None, deadline: float) -> None:
         """Do nothing, because `read` is never stale."""

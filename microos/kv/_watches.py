@@ -163,7 +163,7 @@ class KeyWatches:
                 with self._clock.timeout_at(until) as scope:
                     await key.reported.park()
                 if scope.cancelled_caught:
-                    break
+                    break  # No report may ever come, so have the caller poll the key.
             return known
         finally:
             self.release(name)
@@ -186,10 +186,8 @@ class KeyWatches:
         key.waiters -= 1
         if key.waiters:
             return
-        if (
-            self.cache is not None
-            and len(self._idle) + len(self._expiring) >= limits.KV_IDLE_WATCHES_MAX
-        ):
+        idle_count = len(self._idle) + len(self._expiring)
+        if self.cache is not None and idle_count >= limits.KV_IDLE_WATCHES_MAX:
             self._unwatch(name)  # The cache can evict keys much faster than they are swept.
         else:
             self._idle[name] = None
@@ -213,16 +211,16 @@ class KeyWatches:
         if not self._keys or self._is_closed:
             self._owners.clear()
             return
-        before, self._owners = self._owners, {slot: self._owners_up(slot) for slot in self._owners}
-        if before != self._owners:
-            moved = [
-                n for n, key in self._keys.items() if before[key.slot] != self._owners[key.slot]
-            ]
-            for name in moved:
-                key = self._keys[name]
-                self._move(name, key, before[key.slot], self._owners[key.slot])
-            self.flush()
-            self._revalidate(moved)
+        before = self._owners
+        after = self._owners = {slot: self._owners_up(slot) for slot in before}
+        if before == after:
+            return
+        moved = [name for name, key in self._keys.items() if before[key.slot] != after[key.slot]]
+        for name in moved:
+            key = self._keys[name]
+            self._move(name, key, before[key.slot], after[key.slot])
+        self.flush()
+        self._revalidate(moved)
 
     def _revalidate(self, names: list[bytes]) -> None:
         if self.cache is not None:
@@ -239,20 +237,25 @@ class KeyWatches:
         old: tuple[ReplicaOwner, ...],
         new: tuple[ReplicaOwner, ...],
     ) -> None:
+        """Move a key from the `old` owners' streams to the `new` ones'. `flush` tells them."""
         for owner in old:
-            if owner not in new:
-                del self._streams[owner].names[name]
-                self._streams[owner].unsent[name] = None
-                key.heads.pop(owner, None)
-                key.leases.pop(owner, None)
-                if key.unwatched_at == owner:
-                    key.unwatched_at = None
+            if owner in new:
+                continue
+            stream = self._streams[owner]
+            del stream.names[name]
+            stream.unsent[name] = None
+            key.heads.pop(owner, None)
+            key.leases.pop(owner, None)
+            if key.unwatched_at == owner:
+                key.unwatched_at = None
         for owner in new:
-            if owner not in old:
-                if owner not in self._streams:
-                    self._streams[owner] = _OwnerStream(owner)
-                self._streams[owner].names[name] = inf
-                self._streams[owner].unsent[name] = None
+            if owner in old:
+                continue
+            if owner not in self._streams:
+                self._streams[owner] = _OwnerStream(owner)
+            stream = self._streams[owner]
+            stream.names[name] = inf
+            stream.unsent[name] = None
 
     def _unwatch(self, name: bytes) -> None:
         key = self._keys.pop(name)
@@ -268,7 +271,9 @@ class KeyWatches:
         """Stop watching the keys that have had no waiters since the last sweep."""
         if self._is_closed:
             return
-        expired, self._expiring, self._idle = self._expiring, self._idle, {}
+        expired = self._expiring
+        self._expiring = self._idle
+        self._idle = {}
         for name in expired:
             self._unwatch(name)
         self.flush()
@@ -279,7 +284,9 @@ class KeyWatches:
 
     def flush(self) -> None:
         """Tell the owners which keys have been added and removed."""
-        for stream in () if self._is_closed else list(self._streams.values()):
+        if self._is_closed:
+            return
+        for stream in list(self._streams.values()):  # Flushing an empty stream removes it.
             self._flush(stream)
 
     def _flush(self, stream: _OwnerStream) -> None:
@@ -291,26 +298,42 @@ class KeyWatches:
             return
         if stream.is_busy or not stream.unsent:
             return
-        count = min(len(stream.unsent), limits.KV_WATCH_BATCH)
-        batch = [stream.unsent.popitem(last=False)[0] for _ in range(count)]
-        add = tuple((self._keys[name].slot, name) for name in batch if name in stream.names)
-        remove = tuple(name for name in batch if name not in stream.names)
-        is_new, stream.is_busy = not stream.number, True
+
+        add = []
+        remove = []
+        for _ in range(min(len(stream.unsent), limits.KV_WATCH_BATCH)):
+            name, _ = stream.unsent.popitem(last=False)
+            if name in stream.names:
+                add.append((self._keys[name].slot, name))
+            else:
+                remove.append(name)
+
+        stream.is_busy = True
+        is_new = not stream.number
         if is_new:
-            stream.number = self._last_number = self._last_number + 1
+            self._last_number += 1
+            stream.number = self._last_number
         stream.updates += 1
         for _, name in add:
             stream.names[name] = stream.updates
         request = WatchKeysRequest(
-            *self._header(stream), stream.number, is_new, add, remove, self.cache is not None
+            *self._header(stream),
+            stream=stream.number,
+            is_new=is_new,
+            add=tuple(add),
+            remove=tuple(remove),
+            has_near_cache=self.cache is not None,
         )
         self._send(stream, request, partial(self._on_watch_response, stream, request))
 
     def _on_watch_response(
         self, stream: _OwnerStream, request: WatchKeysRequest, response: KeyChangesResponse
     ) -> None:
-        is_full = response.code == ReplicaCode.FULL
-        declined = [name for _, name in request.add] if is_full else list(response.declined)
+        """Make the waiters of declined keys fall back to rereading, and continue the stream."""
+        if response.code == ReplicaCode.FULL:
+            declined = [name for _, name in request.add]
+        else:
+            declined = list(response.declined)
         for name in declined:
             if name in stream.names:
                 self._keys[name].unwatched_at = stream.owner
@@ -337,6 +360,7 @@ class KeyWatches:
     def _on_poll_response(
         self, stream: _OwnerStream, sent_at: float, response: KeyChangesResponse
     ) -> None:
+        """Record the reported headers, renew the lease if they are complete, and poll again."""
         stream.failures = 0
         for name, head in response.heads:
             if name in stream.names:
@@ -347,16 +371,23 @@ class KeyWatches:
                     key.leases[stream.owner] = stream.lease
                 key.reported.unpark_all()
         if self.cache is not None:
-            lease, number = stream.lease, stream.number
+            lease = stream.lease
+            number = stream.number
             # Revalidate first, because other threads rely on the lease as soon as it is renewed.
             self.cache.revalidate([name for name, _ in response.heads])
+            # An owner with a newer ring may know of a migration, after which writes can bypass it.
             if response.is_complete and response.revision <= self._core().ring.revision:
                 lease.until = sent_at + self.cache.staleness
-            if self._streams.get(stream.owner) is not stream or stream.number != number:
+            if not self._is_current(stream, number):
                 return  # Dropping keys from the cache has closed the stream.
         self._poll(stream)
 
+    def _is_current(self, stream: _OwnerStream, number: int) -> bool:
+        """Return whether a stream has neither closed nor restarted since it had this number."""
+        return self._streams.get(stream.owner) is stream and stream.number == number
+
     def _header(self, stream: _OwnerStream) -> tuple[int, int, int]:
+        """Return the `boot`, `revision` and `stamp` that every request starts with."""
         core = self._core()
         return stream.owner.boot, core.ring.revision, core.stamp()
 
@@ -366,14 +397,14 @@ class KeyWatches:
         request: WatchKeysRequest | PollKeysRequest,
         then: Callable[[KeyChangesResponse], None],
     ) -> None:
+        """Send a request, and pass its response to `then`. Any failure restarts the stream."""
+
         def done(outcome: RequestOutcome) -> None:
-            if self._streams.get(stream.owner) is not stream or stream.number != request.stream:
+            if not self._is_current(stream, request.stream):
                 return
             response = outcome.response if isinstance(outcome, RingResponseReceived) else None
-            if isinstance(response, KeyChangesResponse) and response.code in (
-                ReplicaCode.OK,
-                ReplicaCode.FULL,
-            ):
+            usable_codes = (ReplicaCode.OK, ReplicaCode.FULL)
+            if isinstance(response, KeyChangesResponse) and response.code in usable_codes:
                 then(response)
             else:
                 self._restart_stream(stream)
@@ -382,15 +413,27 @@ class KeyWatches:
         self._send_requests([SendRingRequest(0, stream.owner, request, deadline)], done)
 
     def _restart_stream(self, stream: _OwnerStream) -> None:
-        def reopen() -> None:
-            stream.is_busy, stream.unsent = False, OrderedDict.fromkeys(stream.names)
-            self._flush(stream)
-
-        stream.number, stream.is_busy, stream.is_polling = 0, True, False
-        self._clock.call_at(self._clock.now() + REOPEN_BACKOFF.delay(stream.failures), reopen)
+        """Stop relying on a stream that may have missed a change, and reopen it after a backoff."""
+        stream.number = 0  # This makes `_send` ignore the responses that are still on their way.
+        stream.is_busy = True
+        stream.is_polling = False
+        reopen_at = self._clock.now() + REOPEN_BACKOFF.delay(stream.failures)
+        self._clock.call_at(reopen_at, partial(self._reopen, stream))
         stream.failures += 1
-        stream.updates, stream.lease = 0, StreamLease()
+        stream.updates = 0
         stream.names = dict.fromkeys(stream.names, inf)
-        self._revalidate(
-            [name for name in stream.names if self._keys[name].leases.pop(stream.owner, None)]
-        )
+
+        # The reopened stream's polls must not renew a lease that rests on the old one's reports.
+        stream.lease = StreamLease()
+        unconfirmed = []
+        for name in stream.names:
+            old_lease = self._keys[name].leases.pop(stream.owner, None)
+            if old_lease is not None:
+                unconfirmed.append(name)
+        self._revalidate(unconfirmed)
+
+    def _reopen(self, stream: _OwnerStream) -> None:
+        stream.is_busy = False
+        # The owner reports the current header of each key that is added, so no change is missed.
+        stream.unsent = OrderedDict.fromkeys(stream.names)
+        self._flush(stream)

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos.errors import NoQuorumError, UncertainError
 from microos.kv._bucket import Bucket
 from microos.kv._near_cached_bucket import NearCachedBucket
 from microos.kv._ring_bucket import RingBucket
+from microos.kv._watches import KeyWatches
 from microos.ring.messages import PollKeysRequest, WatchKeysRequest
 from microos.ring.watchers import ChangeStreamTable, CompletedPoll
 from microos.settings import Settings
@@ -105,6 +109,105 @@ def test_a_write_that_overtakes_the_fill_is_not_hidden(monkeypatch: pytest.Monke
             assert not is_hit(near, "a")
             assert await warm_up(cluster, near, "a") == value
             near._cache.clear()
+
+    run(scenario)
+
+
+class ChangeReports:
+    """Lets a test delay the owners' responses to polls, while the leases that they gave run on."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._held: list[tuple[Any, ...]] | None = None
+        self._deliver = KeyWatches._on_poll_response
+        monkeypatch.setattr(KeyWatches, "_on_poll_response", lambda *args: self._receive(args))
+
+    def _receive(self, arguments: tuple[Any, ...]) -> None:
+        if self._held is None:
+            self._deliver(*arguments)
+        else:
+            self._held.append(arguments)
+
+    @contextmanager
+    def delayed(self) -> Iterator[None]:
+        held = self._held = []
+        yield
+        self._held = None
+        for arguments in held:
+            self._deliver(*arguments)
+
+
+WRITES_OF_ONE: dict[str, Callable[[Bucket[int], str], Awaitable[object]]] = {
+    "put": lambda bucket, key: bucket.put(key, 1),
+    "put_many": lambda bucket, key: bucket.put_many({key: 1}),
+    "update": lambda bucket, key: bucket.update(key, lambda _: 1, initial=0),
+    "incr": lambda bucket, key: bucket.incr(key),
+}
+
+
+@pytest.mark.parametrize("is_bulk", [False, True], ids=["get", "get_many"])
+def test_a_slow_read_does_not_refill_the_cache_after_a_local_write(
+    is_bulk: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reports = ChangeReports(monkeypatch)
+    hook = "_read_all" if is_bulk else "_read"
+    read = getattr(RingBucket, hook)
+
+    async def overtake_a_read(near: Near, key: str, write: Callable[[], Awaitable[object]]) -> None:
+        async def slow_read(*arguments: Any) -> Any:
+            stale = await read(*arguments)
+            await write()
+            near._reserve(key.encode())  # A later read begins before the slow one ends.
+            return stale
+
+        with monkeypatch.context() as patch:
+            patch.setattr(RingBucket, hook, slow_read)
+            if is_bulk:
+                assert await near.get_many([key]) == {key: 0}
+            else:
+                assert await near.get(key) == 0
+
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
+        local = cluster[CLIENT].kv.bucket("things", int)
+        for key, write in WRITES_OF_ONE.items():
+            await other.put(key, 0)
+            await warm_up(cluster, near, key)
+            near._cache.clear()  # The key stays watched, so its owners still vouch for the 0.
+
+            with reports.delayed():
+                await overtake_a_read(near, key, partial(write, local, key))
+                await cluster.sleep(0.01)
+
+                assert await near.get(key) == 1, f"the process missed its own {key}"
+
+    run(scenario)
+
+
+def test_an_owner_with_a_newer_ring_renews_no_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    deliver = KeyWatches._on_poll_response
+
+    def deliver_from_newer_ring(watches: Any, stream: Any, sent_at: float, response: Any) -> None:
+        deliver(watches, stream, sent_at, replace(response, revision=response.revision + 1))
+
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
+        await warm_up(cluster, near, "a")
+
+        monkeypatch.setattr(KeyWatches, "_on_poll_response", deliver_from_newer_ring)
+        await cluster.sleep(1.5 * STALENESS)
+
+        assert not is_hit(near, "a")
+
+    run(scenario)
+
+
+def test_nothing_is_served_from_a_migrating_slot() -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
+        await warm_up(cluster, near, "a")
+        ((name, record),) = near._cache._records.items()
+        owners = cluster[CLIENT].kv._driver.core.ring.current(record.slot)
+
+        near._cache._revalidate_record(name, record, [owners, (*owners[1:], owner("a"))])
+
+        assert not is_hit(near, "a")
 
     run(scenario)
 

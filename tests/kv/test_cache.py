@@ -1,0 +1,83 @@
+"""The claims and failure markers that keep the callers of a cached function in order."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+import trio
+
+from microos.kv._cache import CacheLookup, ResultCache
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = pytest.mark.sim
+
+KEY = b"key"
+TIMEOUT = 2.0
+
+
+def run(scenario: Callable[[Cluster, ResultCache, CacheLookup], Awaitable[None]]) -> None:
+    """Run a scenario with a cache, and a lookup that holds the claim on `KEY`."""
+
+    async def main(cluster: Cluster) -> None:
+        await cluster.ready()
+        cache = cluster[0].kv._cache("results", ttl=60.0, timeout=TIMEOUT, near_cache=False)
+        loader = CacheLookup(cache, KEY)
+        assert await loader.find() is None
+        await scenario(cluster, cache, loader)
+
+    run_cluster(main, 1)
+
+
+def test_a_load_that_started_before_an_invalidation_stores_nothing() -> None:
+    async def scenario(cluster: Cluster, cache: ResultCache, loader: CacheLookup) -> None:
+        await cache.invalidate(KEY)
+
+        await loader.store(b"stale")
+
+        assert await CacheLookup(cache, KEY).find() is None
+
+    run(scenario)
+
+
+def test_the_claim_of_a_crashed_loader_expires() -> None:
+    async def scenario(cluster: Cluster, cache: ResultCache, loader: CacheLookup) -> None:
+        await cluster.sleep(TIMEOUT / 2)
+
+        successor = CacheLookup(cache, KEY)
+        assert await successor.find() is None
+        await successor.store(b"fresh")
+
+        assert await CacheLookup(cache, KEY).find() == b"fresh"
+
+    run(scenario)
+
+
+def test_after_a_failed_load_all_waiting_callers_load_at_once() -> None:
+    async def scenario(cluster: Cluster, cache: ResultCache, loader: CacheLookup) -> None:
+        started_at = cluster.now
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(CacheLookup(cache, KEY).find)
+            await cluster.sleep(0.1)
+
+            loader.has_failed = True
+            loader.close()
+
+        assert cluster.now - started_at < TIMEOUT / 2
+
+    run(scenario)
+
+
+def test_a_value_that_the_caller_rejects_counts_as_a_miss() -> None:
+    async def scenario(cluster: Cluster, cache: ResultCache, loader: CacheLookup) -> None:
+        await loader.store(b"undecodable")
+        lookup = CacheLookup(cache, KEY)
+        assert await lookup.find() == b"undecodable"
+
+        assert await lookup.find() is None
+        await lookup.store(b"fresh")
+
+        assert await CacheLookup(cache, KEY).find() == b"fresh"
+
+    run(scenario)
