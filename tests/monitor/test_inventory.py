@@ -16,6 +16,7 @@ from microos.monitor._inventory import (
     ExpectedService,
     InventoryStateMachine,
     UpdateInventory,
+    admit_service,
 )
 from microos.service import Service
 from microos.settings import Settings
@@ -217,6 +218,17 @@ def test_throwaway_names_displace_each_other() -> None:
 
     assert len(state_machine.services) == limits.INVENTORY_SERVICES_MAX
     assert "payments" in state_machine.services
+
+
+def test_an_untrusted_machine_displaces_only_its_own_entries() -> None:
+    services = {"payments": ExpectedService("payments", "", first_seen=1.0, down_since=2.0)}
+
+    for number in range(limits.INVENTORY_MACHINE_SERVICES_MAX + 1):
+        entry = ExpectedService(f"test-{number}", "laptop", first_seen=1.0, down_since=60.0)
+        assert admit_service(services, entry)
+
+    assert "payments" in services
+    assert len(services) == limits.INVENTORY_MACHINE_SERVICES_MAX + 1
 
 
 async def run_operation(cluster: Cluster, name: str, **arguments: str) -> None:
