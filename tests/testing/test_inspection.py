@@ -37,3 +37,16 @@ async def test_the_log_outlives_a_node_and_shows_its_clock(nodes: testing.Cluste
     assert [line.fields["node"] for line in deaths.values()] == ["n2", "n2"]
     assert deaths["n0"].time == pytest.approx(nodes.wall_clock(0), abs=5.0)
     assert "n2" in {line.node for line in nodes.logged()}
+
+
+@testing.cluster(1)
+async def test_open_raises_the_error_that_keeps_a_node_from_starting(
+    nodes: testing.Cluster,
+) -> None:
+    await nodes.stop(0)
+
+    with pytest.raises(microos.StorageError, match="does not use join tokens"):
+        await nodes.open(0, bootstrap="tokens", seeds=())
+
+    await nodes.open(0, bootstrap=nodes.settings.bootstrap)
+    assert nodes[0].name == "n0"

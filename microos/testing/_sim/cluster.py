@@ -26,6 +26,7 @@ from microos._node.node import Node
 from microos._startup.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.log_record import DiagnosticConverter, kind_of
+from microos.errors import MicroosError
 from microos.log._recent import LogLine
 from microos.ring.ring import seed_of, slot_of
 from microos.service._service import Service
@@ -92,6 +93,10 @@ class ClusterMachine(NodeMachine):
         """Creates the adapter for event handlers and leader tasks at this machine's next start."""
         self.changes: dict[str, Any] = {}
         """This machine's setting overrides, which take effect at its next start."""
+        self.is_awaited = False
+        """Whether `Cluster.open` is waiting for this machine's node to open."""
+        self.open_error: MicroosError | None = None
+        """Why the awaited node failed to open."""
         self._converter = DiagnosticConverter()
 
     def sync_time(self) -> int:
@@ -129,12 +134,18 @@ class ClusterMachine(NodeMachine):
         runtime = self.runtime(process, partial(self.observe, process.boot))
         cluster = self.cluster
         services = cluster._services(self.number)
-        async with open_in_runtime(
-            runtime, self.settings(), services, cluster._middleware, self.adapter_factory
-        ) as node:
-            self.node = node
-            self.opened.set()
-            await self.stop.wait()
+        try:
+            async with open_in_runtime(
+                runtime, self.settings(), services, cluster._middleware, self.adapter_factory
+            ) as node:
+                self.node = node
+                self.opened.set()
+                await self.stop.wait()
+        except MicroosError as error:
+            # An error that nobody is waiting for must fail the run, or it would go unnoticed.
+            if self.node is not None or not self.is_awaited:
+                raise
+            self.open_error = error
         await runtime.disk.close()
 
 
@@ -504,6 +515,32 @@ class Cluster(AccountAccess):
         if machine.node is not None:
             self._departed.pop(machine.node.id, None)
         self._boot(machine)
+
+    async def open(self, number: int, **changes: Any) -> None:
+        """Start the node on a machine that isn't running, and wait until it is open.
+
+        Unlike `start`, this lets a test expect a node not to start. The node may not be ready yet
+        when the method returns. If the wait is cancelled, the node continues to start.
+
+        Args:
+            number: The machine number.
+            changes: Settings to override on this machine. The overrides persist across restarts.
+
+        Raises:
+            MicroosError: What `microos.open` would raise, such as `UnauthorizedError` for a spent
+                join token. The machine can then be started again.
+        """
+        machine = self._machines[number]
+        self.start(number, **changes)
+        machine.open_error = None
+        machine.is_awaited = True
+        try:
+            while machine.running and machine.node is None:
+                await self.sleep(POLL_INTERVAL)
+        finally:
+            machine.is_awaited = False
+        if machine.open_error is not None:
+            raise machine.open_error
 
     def restart(self, number: int, *, disk: bool = True) -> None:
         """Start a node again after it has crashed or stopped.
