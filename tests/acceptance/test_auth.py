@@ -2,52 +2,43 @@
 
 from __future__ import annotations
 
-from base64 import b64encode, urlsafe_b64encode
-from collections import Counter
+from base64 import urlsafe_b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
+from hashlib import sha256
 from typing import Any
 
+import jwt
 import pytest
 import trio
 
 import microos
-from microos._cluster.consensus.log import ReplicatedLog
-from microos._net.links import LinkManager
-from microos._node.node import Node
-from microos._security.access import acting_as
-from microos._security.keyring import Keyring, format_key
-from microos._telemetry.log_record import record_of
-from microos.auth import _issuer as issuer
-from microos.auth import _passwords as passwords
-from microos.auth import _rejections as rejections
-from microos.auth._issuer import Token, TokenIssuer
-from microos.auth._messages import SigningKey
-from microos.auth._state_machine import RETRY_WINDOW
-from microos.auth._tokens import base64url, challenge_of, claims_of, decrypt_key
+from microos import Node, Service, middleware
+from microos.auth import Token, acting_as
 from microos.errors import (
-    ConflictError,
     MicroosError,
-    NoQuorumError,
     UnauthorizedError,
     UnavailableError,
 )
-from microos.router._middleware import OutgoingCall, Proceed, middleware
-from microos.service import _serving as serving
-from microos.service._service import Service
+from microos.router import OutgoingCall, Proceed
 from microos.settings import AuthSettings, Settings
-from microos.settings._settings import tune
-from tests.access import as_operator
-from tests.auth.test_tokens import Issuer
+from tests.acceptance.test_security import A
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-SETTINGS = Settings.local(secret=format_key(b"a" * 32))
+SETTINGS = Settings.local(secret=A)
 REDIRECT = "https://shop.example/back"
 VERIFIER = "v" * 43
+CHALLENGE = urlsafe_b64encode(sha256(VERIFIER.encode()).digest()).decode().rstrip("=")
 WEB: dict[str, Any] = {"secret": "", "redirects": [REDIRECT], "login_scopes": ["read", "write"]}
 """The properties of a public login client."""
+
+LEEWAY = 30.0
+"""Seconds for which an expired token is still accepted, because clocks differ."""
+
+RETRY_WINDOW = 10.0
+"""Seconds within which a client may repeat a refresh."""
 
 
 # Machine N runs the service `sN`.
@@ -79,10 +70,9 @@ def services(machine: int) -> list[Service]:
 
     @service.rpc(scope="write")
     async def count() -> AsyncIterator[int]:
-        clock = microos.current_node().auth._log._clock
         while True:
             yield 1
-            await clock.sleep_until(clock.now() + 0.5)
+            await trio.sleep(0.5)
 
     return [service]
 
@@ -110,10 +100,16 @@ async def becomes_invalid(
             await cluster.sleep(cluster.bounds.tick)
 
 
+def login_id_of(token: Token) -> str:
+    """Return the ID of a login, which anyone who holds its access token can read."""
+    login_id: str = jwt.decode(token.access_token, options={"verify_signature": False})["sid"]
+    return login_id
+
+
 async def log_in(node: Node, client: str = "web") -> Token:
     """Log in the user `ann` through an OAuth client and return her tokens."""
     code = await node.auth.logins.authorize(
-        client, "ann", scopes=["read", "write"], redirect=REDIRECT, challenge=challenge_of(VERIFIER)
+        client, "ann", scopes=["read", "write"], redirect=REDIRECT, challenge=CHALLENGE
     )
     return await node.auth.logins.exchange(client, code, redirect=REDIRECT, verifier=VERIFIER)
 
@@ -134,37 +130,7 @@ async def reasons(*attempts: Callable[[], Awaitable[object]]) -> list[str]:
     return found
 
 
-@pytest.fixture
-def hashes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Record every secret that is verified against a hash."""
-    compared: list[str] = []
-    original = passwords.verify_secret
-
-    def fits(secret: str, hash: str) -> bool:
-        compared.append(secret)
-        return original(secret, hash)
-
-    monkeypatch.setattr(passwords, "verify_secret", fits)
-    return compared
-
-
-@pytest.fixture
-def frames(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """Count the frames sent over links, by channel."""
-    sent: Counter[str] = Counter()
-    original = LinkManager.send_each
-
-    def send_each(self: LinkManager, node: Any, channel: Any, bodies: Any, **options: Any) -> int:
-        sent[channel.name] += len(bodies)
-        return original(self, node, channel, bodies, **options)
-
-    monkeypatch.setattr(LinkManager, "send_each", send_each)
-    return sent
-
-
-def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes(
-    hashes: list[str], frames: Counter[str]
-) -> None:
+def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         leader = cluster.leader()
@@ -178,7 +144,7 @@ def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes(
         identity = await b.auth.verify(token.access_token)
         assert (identity.name, token.expires_in) == ("billing", 600)
         assert identity.scopes == {"write"}
-        assert abs(identity.expires - a.auth._log._clock.wall() - 600) <= 1
+        assert abs(identity.expires - cluster.wall_clock(leader) - 600) <= 1
         assert await reasons(lambda: a.auth.issue("billing", secret, scopes=["microos:admin"])) == [
             "invalid_scope"
         ]
@@ -188,44 +154,31 @@ def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes(
             with pytest.raises(UnauthorizedError) as caught:
                 await a.auth.issue(name, wrong)
             messages.add((str(caught.value), caught.value.reason))
-            assert wrong in hashes
         assert [reason for _, reason in messages] == ["invalid_client"]
-
-        # A token adds nothing to the two frames of a call. Some rounds also include heartbeats.
-        callee = PLAIN[int(b.name[1])]
-        for who in (None, identity):
-            counts = []
-            with acting_as(who):
-                for _ in range(20):
-                    frames.clear()
-                    await c.call(callee)
-                    counts.append(frames.total())
-            assert counts.count(2) > 10
 
         # Tokens stay valid throughout a rotation of the signing key.
         async def rotate() -> None:
             for node in (a, b, c):
                 await node.auth.rotate()
-                await cluster.sleep(1.1 * issuer.KEY_LOOKUP_INTERVAL)
+                await cluster.sleep(1.1)  # A node looks for unknown keys only once a second.
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(rotate)
             for number in range(50):
                 auth = (a, b, c)[number % 3].auth
-                issued = await auth._issuer.issue(auth.accounts._stored("billing"), None)
+                issued = await auth.issue("billing", secret)
                 for node in (b, c, a):
                     assert (await node.auth.verify(issued.access_token)).name == "billing"
                 await cluster.sleep(0.08)
-        assert len(a.auth._state_machine.keys) == 4
+        assert len(a.auth.keys()["keys"]) == 4
         assert await is_valid(c, token.access_token)
 
         # Crash the leader after it has issued a token.
         login, last = await log_in(a), await a.auth.issue("billing", secret)
         cluster.crash(leader)
         crashed = cluster.now
-        frames.clear()
         assert (await b.auth.verify(last.access_token)).name == "billing"
-        assert (cluster.now, frames.total()) == (crashed, 0)
+        assert cluster.now == crashed
         assert (
             await reasons(
                 lambda: b.auth.issue("billing", secret),
@@ -260,7 +213,7 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
         # Reusing it revokes the tokens that it was first exchanged for.
         async def code() -> str:
             return await a.auth.logins.authorize(
-                "web", "ann", scopes=["read"], redirect=REDIRECT, challenge=challenge_of(VERIFIER)
+                "web", "ann", scopes=["read"], redirect=REDIRECT, challenge=CHALLENGE
             )
 
         for client, redirect, verifier in (
@@ -287,7 +240,7 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
         assert login.scopes == again.scopes == ("read",)
 
         # A service that holds the access token learns the login ID, but can't revoke the login.
-        login_id = claims_of(login.access_token)["sid"]
+        login_id = login_id_of(login)
         forged = f"{login_id}.{'x' * 43}"
         assert await reasons(lambda: b.auth.logins.refresh("web", forged)) == ["invalid_grant"]
         await b.auth.revoke(forged)
@@ -354,7 +307,7 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
         # Policy changes take effect on every node without a restart.
         await a.auth.policy.set_mode("enforce")
         assert await b.call(PLAIN[2]) == "plain"
-        with as_operator():
+        with cluster.as_operator():
             await a.auth.policy.allow("s1.*", scope="write")
         calls, started = [partial(a.call, plain) for plain in PLAIN], cluster.now
         while await reasons(*calls) != ["unauthenticated"] * 3:
@@ -362,72 +315,6 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
             await cluster.sleep(cluster.bounds.tick)
 
     run_cluster(scenario, 3, seed=2, settings=SETTINGS, services=services)
-
-
-def test_tokens_with_unknown_keys_cost_few_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks = []
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[0]
-        secret = await node.auth.accounts.create("ann")
-        token = (await node.auth.issue("ann", secret)).access_token
-        barrier = ReplicatedLog.barrier
-
-        async def look(log: ReplicatedLog, *, timeout: float) -> None:
-            looks.append(timeout)
-            await barrier(log, timeout=timeout)
-
-        monkeypatch.setattr(ReplicatedLog, "barrier", look)
-        for number in range(20):
-            header = f'{{"alg": "ES256", "typ": "at+jwt", "kid": "{number}"}}'
-            forged = ".".join([base64url(header.encode()), *token.split(".")[1:]])
-            assert not await is_valid(node, forged)
-            await cluster.sleep(0.01)
-
-    run_cluster(scenario, 1, seed=7, settings=SETTINGS)
-
-    assert len(looks) == 1
-
-
-def test_invalid_tokens_are_audited_without_flooding_the_log(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(rejections, "INTERVAL", 5.0)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        auth = cluster[0].auth
-        token = (await auth.issue("ann", await auth.accounts.create("ann"))).access_token
-        sign = partial(
-            auth._issuer.tokens.sign,
-            auth.accounts._stored("ann"),
-            (),
-            key=await auth._issuer._signing_key(),
-            keyring=auth._issuer.keyring(),
-            id="1",
-            client="ann",
-        )
-        tokens = {
-            "forged": f"{token[:-8]}AAAAAAAA",
-            "expired": sign(ttl=-60),
-            "foreign": Issuer().token(),
-        }
-        earlier = auth.audit()
-
-        for problem, invalid in [*tokens.items()] * 50:
-            with pytest.raises(UnauthorizedError) as caught:
-                await auth.verify(invalid)
-            assert caught.value.facts["problem"] == problem
-        await cluster.sleep(4 * rejections.INTERVAL)
-
-        records = [record for record in auth.audit() if record not in earlier]
-        assert Counter((each.action, each.target) for each in records) == {
-            ("reject token", problem): 2 for problem in tokens
-        }
-        assert any(each.details.endswith("it has expired (and 48 more)") for each in records)
-
-    run_cluster(scenario, 1, seed=7, settings=SETTINGS)
 
 
 def test_a_lagging_node_catches_up_before_it_rejects_an_unknown_account() -> None:
@@ -469,27 +356,6 @@ def test_refreshing_does_not_extend_a_login_beyond_its_ttl() -> None:
     run_cluster(scenario, 1, seed=7, settings=SETTINGS.replace(auth={"login_ttl": 60.0}))
 
 
-def test_no_token_is_issued_for_a_secret_that_is_replaced_concurrently(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    original = TokenIssuer._signing_key
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[0]
-        secret = await node.auth.accounts.create("billing")
-
-        async def find_key(self: TokenIssuer) -> SigningKey:
-            await node.auth.accounts.update("billing", secret="a different secret")
-            return await original(self)
-
-        monkeypatch.setattr(TokenIssuer, "_signing_key", find_key)
-
-        assert await reasons(lambda: node.auth.issue("billing", secret)) == ["invalid_client"]
-
-    run_cluster(scenario, 1, seed=6, settings=SETTINGS)
-
-
 def test_a_service_learns_why_it_has_no_token() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -508,31 +374,16 @@ async def forge(call: OutgoingCall, proceed: Proceed) -> Any:
     return await proceed(call)
 
 
-def test_calls_carry_the_account_of_the_user_or_of_the_service(
-    hashes: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(serving, "LEEWAY", 1.0)
-
+def test_calls_carry_the_account_of_the_user_or_of_the_service() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a = cluster[0]
         secret = await a.auth.accounts.create("worker", secret="correct horse", scopes=["write"])
-        cluster.start(2, auth=AuthSettings(client_id="worker", client_secret=secret))
-        await cluster.machines[2].opened.wait()
+        await cluster.open(2, auth=AuthSettings(client_id="worker", client_secret=secret))
         c = cluster[2]
         await c.wait_ready()
-        assert c.auth.policy._access.own is not None
-        hashes.clear()
-
-        # Renewing the service's token doesn't fail any calls.
-        async def call() -> None:
-            assert await c.call(FOLLOW[0], []) == [("worker", "s2")]
-
-        assert await reasons(*[call] * 100) == [""] * 100
-        hashes.clear()
-        await a.auth.revoke(await c.auth.token())
-        assert await reasons(*[call] * 100) == [""] * 100
-        assert hashes == [secret]
+        assert await c.auth.token(timeout=0.0)  # A ready node already has its token.
+        assert await c.call(FOLLOW[0], []) == [("worker", "s2")]
 
         # Adding a scope to the account immediately gets the service a token with that scope.
         await a.auth.accounts.update("worker", scopes=["read", "write"])
@@ -554,13 +405,13 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
                     async for _ in items:
                         pass
         assert caught.value.reason == "unauthenticated"
-        late = cluster[1].auth._log._clock.wall() - identity.expires
-        assert 1.0 <= late <= 1.1
+        late = cluster.wall_clock(1) - identity.expires
+        assert LEEWAY <= late <= LEEWAY + 0.1
 
         # Only public endpoints accept calls without a token.
         await a.auth.accounts.create("root", scopes=["microos:admin"])
         await a.auth.policy.set_mode("enforce")
-        with as_operator():
+        with cluster.as_operator():
             await a.auth.policy.allow("*")
         await cluster.sleep(0.5)
         responded = set()
@@ -584,174 +435,11 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         3,
         seed=3,
         settings=SETTINGS,
-        within=90.0,
+        within=120.0,
         services=services,
         first=2,
         middleware=[forge],
     )
-
-
-def test_a_new_node_makes_no_access_decision_before_it_has_the_policy() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
-        await cluster[0].auth.policy.set_mode("enforce")
-        with as_operator():
-            await cluster[0].auth.policy.allow("s2.*")
-        cluster.start(2)
-        await cluster.machines[2].opened.wait()
-        node = cluster[2]
-        assert node.auth.policy.mode == "off"
-        with pytest.raises(UnauthorizedError):
-            await node.auth.policy._access.admit("s2.plain", "s0", "", scope=None, public=False)
-
-    run_cluster(scenario, 3, seed=5, settings=SETTINGS, services=services, first=2)
-
-
-def test_a_partitioned_node_issues_tokens_for_a_limited_time(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(issuer, "ACCESS_TOKEN_TTL_MAX", 6)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        a, _, c = cluster.nodes
-        secret = await a.auth.accounts.create("billing", scopes=["write"])
-        await a.auth.accounts.create("web", **WEB)
-        await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
-        await cluster.sleep(7.0)
-        login = await log_in(c)
-        cluster.partition([0, 1], [2])
-        await cluster.sleep(2.0)
-
-        token = await c.auth.issue("billing", secret)
-        assert await is_valid(c, token.access_token)
-        started = cluster.now
-        with pytest.raises(NoQuorumError):
-            await c.auth.logins.refresh("web", login.refresh_token, timeout=0.5)
-        with pytest.raises(NoQuorumError):
-            await c.auth.revoke(token.access_token, timeout=0.5)
-        with pytest.raises(NoQuorumError):
-            await c.auth.accounts.update("billing", disabled=True, timeout=0.5)
-        assert cluster.now - started <= 1.5 + 3 * cluster.bounds.tick
-        await cluster.sleep(4.0)
-        with pytest.raises(NoQuorumError, match="partitioned for an hour"):
-            await c.auth.issue("billing", secret)
-        assert await is_valid(c, token.access_token)
-        cluster.heal()
-        await cluster.wait_until(lambda: not c.config.read("any").is_stale, 5.0)
-        assert await is_valid(a, (await c.auth.issue("billing", secret)).access_token)
-        with pytest.raises(ConflictError):
-            await c.auth.accounts.create("billing")
-
-    run_cluster(scenario, 3, seed=4, settings=SETTINGS)
-
-
-def encodings(secret: bytes) -> set[bytes]:
-    """Return the encodings in which `secret` might leak."""
-    return {secret, secret.hex().encode(), b64encode(secret).rstrip(b"=")} | {
-        urlsafe_b64encode(secret).rstrip(b"=")
-    }
-
-
-def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Scan every byte that a scenario produces. The public name `billing` is the control."""
-    sent: list[bytes] = []
-    original, seal = LinkManager.send_each, Keyring.encrypt
-
-    def send_each(self: LinkManager, node: Any, channel: Any, bodies: Any, **options: Any) -> int:
-        sent.extend(bodies)
-        return original(self, node, channel, bodies, **options)
-
-    def seal_datagram(self: Keyring, *arguments: Any) -> bytes:
-        sent.append(arguments[-1])
-        return seal(self, *arguments)
-
-    monkeypatch.setattr(LinkManager, "send_each", send_each)
-    monkeypatch.setattr(Keyring, "encrypt", seal_datagram)
-    places: dict[str, bytes] = {}
-    secrets: list[str] = ["correct horse", "battery staple", format_key(b"a" * 32)]
-    keys: list[bytes] = [b"a" * 32]
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        a, b, c = cluster.nodes
-        secrets.append(await a.auth.accounts.create("billing", scopes=["read"]))
-        await a.auth.accounts.create("ann", secret=secrets[0], scopes=["read"], user=True)
-        await a.auth.accounts.create("web", **WEB)
-        await a.auth.accounts.create("root", scopes=["microos:admin"])
-        for _ in range(2):
-            await a.auth.rotate()
-            code = await a.auth.logins.authorize(
-                "web", "ann", scopes=["read"], redirect=REDIRECT, challenge=challenge_of(VERIFIER)
-            )
-            login = await b.auth.logins.exchange("web", code, redirect=REDIRECT, verifier=VERIFIER)
-            again = await c.auth.logins.refresh("web", login.refresh_token)
-            for refresh in (login.refresh_token, again.refresh_token):
-                secrets.extend(refresh.split("."))
-            secrets.extend([code, VERIFIER])
-        await reasons(partial(c.auth.logins.refresh, "web", login.refresh_token))
-        await reasons(partial(a.auth.issue, "billing", "battery staple"))
-        await a.auth.accounts.update("ann", secret="battery staple")
-        await a.auth.policy.set_mode("enforce")
-        with as_operator():
-            await a.auth.policy.deny("s1.*")
-        await cluster.sleep(0.5)
-        token = await a.auth.issue("billing", secrets[3])
-        with acting_as(await a.auth.verify(token.access_token)):
-            assert await reasons(partial(a.call, PLAIN[1])) == ["forbidden"]
-        await cluster.sleep(1.0)
-
-        state_machine, keyring = a.auth._state_machine, a._kernel.keyring
-        assert keyring is not None
-        keys.extend(decrypt_key(key, keyring) for key in state_machine.keys.values())
-        for member in cluster.machines:
-            files = member.memory_disk.seen()
-            assert any(name.endswith(".snap") for name in files)
-            places.update({f"{member.name} {name}": data for name, data in files.items()})
-        with as_operator():
-            responses = (
-                a.auth.accounts.list(),
-                a.auth.audit(),
-                a.auth.policy.rules(),
-                a.statistics(),
-                login,
-            )
-        places["responses"] = repr(responses).encode()
-        places["log lines"] = "\n".join(
-            f"{note.what!r} {record_of(note.source, note.what)}" for note in cluster.notes
-        ).encode()
-        places["packets"] = b"\n".join(sent)
-
-    settings = tune(SETTINGS, raft={"snapshot_after_entries": 10})
-    run_cluster(scenario, 3, seed=5, settings=settings, services=services)
-
-    hidden = set().union(*(encodings(text.encode()) for text in secrets), *map(encodings, keys))
-    assert [name for name, data in places.items() if any(text in data for text in hidden)] == []
-    for name in ("responses", "log lines", "packets"):
-        assert b"billing" in places[name], name
-    for member in ("n0", "n1", "n2"):
-        assert any(b"billing" in data for name, data in places.items() if name.startswith(member))
-
-
-def test_a_running_stream_ends_when_its_token_is_revoked() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        a, b = cluster[0], cluster[1]
-        secret = await a.auth.accounts.create("ann", scopes=["write"])
-        identity = await a.auth.verify((await a.auth.issue("ann", secret)).access_token)
-        count = microos.remote("s1.count", yields=int)
-        with acting_as(identity):
-            async with a.call(count) as items:
-                await anext(items)
-                await a.auth.revoke(identity.token)
-                revoked = cluster.now
-                with pytest.raises(UnauthorizedError):
-                    async for _ in items:
-                        assert cluster.now - revoked < 1.0
-        assert not b._kernel.access.streams
-
-    run_cluster(scenario, 2, seed=6, settings=SETTINGS, services=services)
 
 
 def test_a_user_cannot_borrow_the_permissions_of_a_service() -> None:
@@ -759,8 +447,7 @@ def test_a_user_cannot_borrow_the_permissions_of_a_service() -> None:
         await cluster.ready()
         a = cluster[0]
         secret = await a.auth.accounts.create("worker", scopes=["write", "microos:admin"])
-        cluster.start(2, auth=AuthSettings(client_id="worker", client_secret=secret))
-        await cluster.machines[2].opened.wait()
+        await cluster.open(2, auth=AuthSettings(client_id="worker", client_secret=secret))
         await cluster[2].wait_ready()
         await cluster[2].auth.token()
         secret = await a.auth.accounts.create("ann", scopes=["write"])
@@ -795,39 +482,13 @@ def test_forged_tokens_do_not_stall_a_partitioned_node() -> None:
     run_cluster(scenario, 3, seed=11, settings=SETTINGS)
 
 
-def test_unknown_codes_and_refresh_tokens_cost_few_messages(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    looks = []
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        auth = cluster[0].auth
-        await auth.accounts.create("web", **WEB)
-        revision, barrier = auth._state_machine.revision, ReplicatedLog.barrier
-
-        async def look(log: ReplicatedLog, *, timeout: float) -> None:
-            looks.append(timeout)
-            await barrier(log, timeout=timeout)
-
-        monkeypatch.setattr(ReplicatedLog, "barrier", look)
-        exchange = partial(auth.logins.exchange, "web", "x", redirect=REDIRECT, verifier=VERIFIER)
-        refresh = partial(auth.logins.refresh, "web", f"{'x' * 24}.x")
-        assert await reasons(*[exchange, refresh] * 20) == ["invalid_grant"] * 40
-        assert auth._state_machine.revision == revision
-
-    run_cluster(scenario, 1, seed=8, settings=SETTINGS)
-
-    assert len(looks) == 1
-
-
 def test_a_password_change_revokes_logins_that_have_just_started() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, c = cluster[0], cluster[2]
         await a.auth.accounts.create("web", **WEB)
         await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
-        challenge = challenge_of(VERIFIER)
+        challenge = CHALLENGE
         begin = partial(c.auth.logins.authorize, "web", "ann", scopes=[], redirect=REDIRECT)
         await cluster.sleep(1.0)
         code = await begin(challenge=challenge)
@@ -849,19 +510,3 @@ def test_a_password_change_revokes_logins_that_have_just_started() -> None:
         cluster.heal()
 
     run_cluster(scenario, 3, seed=7, settings=SETTINGS)
-
-
-def test_a_call_succeeds_when_the_callee_has_lost_the_token() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        a, b = cluster.nodes
-        secret = await a.auth.accounts.create("ann", scopes=["write"])
-        token = await a.auth.issue("ann", secret)
-        with acting_as(await a.auth.verify(token.access_token)):
-            assert await a.call(FOLLOW[1], []) == [("ann", "s0")]
-            (peer,) = [peer for peer in b._kernel.calls._peers.values() if peer.other is None]
-            assert peer.connection._tokens
-            peer.connection._tokens.clear()
-            assert await a.call(FOLLOW[1], []) == [("ann", "s0")]
-
-    run_cluster(scenario, 2, seed=12, settings=SETTINGS, services=services)

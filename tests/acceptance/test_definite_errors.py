@@ -15,9 +15,10 @@ from microos._cluster.consensus.sessions.batch import CommandBatch
 from microos._node.node import Node
 from microos.errors import NoQuorumError, UnavailableError, UncertainError
 from microos.service import Service
-from tests.acceptance import test_untrusted_auth, test_untrusted_resources
+from tests.acceptance import test_untrusted_auth
 from tests.acceptance.test_admission import SETTINGS
 from tests.acceptance.test_kv import ready
+from tests.security import test_untrusted_resources
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]

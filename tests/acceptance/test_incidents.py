@@ -20,7 +20,7 @@ from microos.log._recent import recent
 from microos.monitor import Finding
 from microos.service import Service
 from microos.settings import Settings
-from tests.acceptance.test_admission import SETTINGS, is_ready, request_admission
+from tests.acceptance.test_admission import SETTINGS, is_ready, rejection_reason
 from tests.acceptance.test_reachability import SHARED_SECRET, start_members
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
@@ -28,6 +28,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 ONE, OTHER, CALLER = 3, 4, 5
+STRANGER = 6
 PRICE, REFUND = (microos.remote(f"shop.{name}", returns=int) for name in ("price", "refund"))
 
 
@@ -78,7 +79,7 @@ class Shop:
             await scenario(cluster)
 
         recent._lines.clear()  # Other tests in this process have logged problems.
-        run_cluster(prepared, 6, settings=settings, services=self.services, first=0, within=600.0)
+        run_cluster(prepared, 7, settings=settings, services=self.services, first=0, within=600.0)
 
     @asynccontextmanager
     async def calling(self, endpoint: object, interval: float) -> AsyncIterator[None]:
@@ -214,9 +215,9 @@ def test_slow_disks_and_rejected_joins_are_found_and_cleared() -> None:
         await shop.expect(within=0.0)
 
         token = await cluster[0].auth.cluster.create_join_token(client=True)
-        assert await request_admission(cluster, token) == "client_only"
+        assert await rejection_reason(cluster, STRANGER, token) == "client_only"
         [found] = await shop.expect("rejected_join")
-        assert "10.0.9.9" in found.problem
+        assert cluster.machines[STRANGER].ip in found.problem
         with on_behalf_of(Actor(None, kind="exempt")), pytest.raises(microos.UnauthorizedError):
             await cluster[CALLER].monitor.findings()  # An untrusted client needs the scope.
         await shop.expect(within=62.0)

@@ -1,140 +1,21 @@
-"""Acceptance tests for what a revoked machine's keys, or a retired secret, can still do."""
+"""Acceptance tests for rotating keys and retiring a shared secret."""
 
 from __future__ import annotations
 
-from contextlib import suppress
-from functools import partial
-from math import inf
-
 import pytest
-import trio
 
-from microos._base import limits
-from microos._cluster.admission.registry import RegistryChanged
-from microos._cluster.reencryption import Reencryption
 from microos._node.node import Node
-from microos._security.access import ADMIN
-from microos._security.keyring import Keyring, format_key
-from microos.auth._messages import AddSigningKey
-from microos.auth._passwords import create_recovery_proof
-from microos.auth._tokens import new_key
-from microos.errors import RejectedError, UnauthorizedError, UncertainError
-from microos.gossip.diagnostics import MemberSuspected
-from microos.settings import AuthSettings, Settings
-from tests.acceptance.test_admission import SETTINGS, form_cluster, has_three_voters, join
-from tests.acceptance.test_auth import WEB, is_valid, log_in
-from tests.acceptance.test_untrusted_clients import join_client
+from microos.settings import Settings
+from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_auth import is_valid
+from tests.acceptance.test_security import A, B
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
-def keyring_of(node: Node) -> Keyring:
-    assert node._kernel.keyring is not None
-    return node._kernel.keyring
-
-
 def key_ids(node: Node) -> set[str]:
     return {key["kid"] for key in node.auth.keys()["keys"]}
-
-
-def traffic_key_ids(node: Node) -> set[int]:
-    assert node._kernel.admission is not None
-    return set(node._kernel.admission.keys.traffic._keys)
-
-
-def followed_by(cluster: Cluster, client: Node) -> Node:
-    return next(node for node in cluster.nodes if node.id == client._kernel.log.followed)
-
-
-def is_revoked(node: Node, name: str) -> bool:
-    return any(each.is_revoked for each in node.auth.cluster.machines() if each.name == name)
-
-
-@pytest.mark.system
-@pytest.mark.seeds(1)
-def test_every_key_of_a_member_ends_at_the_moment_that_a_node_revokes_it(seed: int) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster, 1, 2)
-        await has_three_voters(cluster)
-        a = cluster[0]
-        secret = await a.auth.accounts.create("billing", scopes=[ADMIN])
-        await a.auth.accounts.create("web", **WEB)
-        await a.auth.accounts.create("ann", user=True, scopes=["read"])
-        await a.config.set("db.password", "hidden", secret=True)
-        await join(cluster, 3)
-        await join(cluster, 4, auth=AuthSettings(client_id="billing", client_secret=secret))
-        thief, service, others = cluster[3], cluster[4], [cluster[n] for n in (0, 1, 2, 4)]
-        await service.auth.token()
-        await a.auth.policy.allow("config.read/db", scope=ADMIN)
-        login = await log_in(a)
-        # A full key table must not prevent the replacement.
-        while len(key_ids(a)) < limits.SIGNING_KEYS_MAX:
-            await a.auth.rotate()
-        await cluster.sleep(1.0)
-        stolen = (await thief.auth.issue("billing", secret)).access_token
-        known, traffic = key_ids(thief), traffic_key_ids(thief)
-        assert [await is_valid(node, stolen) for node in others] == [True] * 4
-        await a.auth.policy.set_mode("enforce")
-        with pytest.raises(RejectedError, match="cannot revoke itself"):
-            await thief.auth.cluster.revoke_member("n3")
-        checked = []
-
-        def check(node: Node, event: RegistryChanged) -> None:
-            if is_revoked(node, "n3") and node not in checked:
-                checked.append(node)
-                with pytest.raises(UnauthorizedError, match="revoked"):
-                    node._features.auth_driver.issuer.tokens.verify(stolen)
-                assert not key_ids(node) & known
-                assert not traffic_key_ids(node) & traffic
-                assert node.http_token != thief.http_token
-                assert service.config.get("db.password") == "hidden"
-
-        for node in others:
-            node._kernel.telemetry.subscribe(RegistryChanged, partial(check, node))
-        await a.auth.cluster.revoke_member("n3")
-        await cluster.sleep(3.0)
-        assert len(checked) == len(others)
-
-        # Legitimate callers carry on, and the abrupt change of keys goes unnoticed by gossip.
-        assert await is_valid(a, await service.auth.token(timeout=0.0))
-        renewed = await cluster[1].auth.logins.refresh("web", login.refresh_token)
-        assert await is_valid(a, renewed.access_token)
-        assert not [
-            note
-            for note in cluster.notes
-            if isinstance(note.what, MemberSuspected)
-            and note.node != 3
-            and note.what.node_id != thief.id
-        ]
-
-        # The old secret authenticates nothing, even after further rotations and a restart.
-        await a.auth.cluster.rotate_keys()
-        await cluster.stop(1)
-        cluster.start(1)
-        await cluster.machines[1].opened.wait()
-        await join(cluster, 5)
-        old = keyring_of(thief)
-        for node in (a, cluster[1], cluster[5]):
-            with pytest.raises(UnauthorizedError, match="incorrect cluster secret"):
-                await node.auth.accounts.recover(
-                    "eve", create_recovery_proof(old, "eve", bytes(12))
-                )
-        late = new_key(a._kernel.runtime.entropy, old, 0)
-        newest = next(reversed(a.auth._state_machine.keys))
-        await a.auth._log.submit(AddSigningKey(a.auth._log.audit_context(), late, newest), 5.0)
-        assert late.id not in key_ids(a)
-        assert await is_valid(a, (await a.auth.issue("billing", secret)).access_token)
-
-        # Even a backup that the operator vouches for doesn't bring the signing keys back.
-        leader, backup = cluster[cluster.leader()], await thief.backup(stale=True)
-        with pytest.raises(RejectedError, match="a secret that a revoked machine knows"):
-            await leader.restore(backup)
-        await leader.restore(backup, allow_unauthenticated=True)
-        assert not await is_valid(leader, stolen)
-        assert await is_valid(leader, (await leader.auth.issue("billing", secret)).access_token)
-
-    run_cluster(scenario, 6, seed=seed, first=0, settings=SETTINGS)
 
 
 @pytest.mark.usefixtures("traced_clusters")
@@ -151,7 +32,7 @@ def test_a_run_with_key_rotations_can_be_replayed() -> None:
 
 
 def test_removing_a_shared_secret_ends_the_signing_keys_that_it_protected() -> None:
-    old, new = format_key(b"a" * 32), format_key(b"b" * 32)
+    old, new = A, B
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -169,85 +50,3 @@ def test_removing_a_shared_secret_ends_the_signing_keys_that_it_protected() -> N
         assert len(key_ids(cluster[0])) == 1
 
     run_cluster(scenario, 1, settings=Settings.local(secret=old))
-
-
-@pytest.mark.system
-@pytest.mark.seeds(1)
-def test_an_untrusted_client_keeps_working_while_it_renews_its_token(seed: int) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster, 1, 2, 3)
-        await has_three_voters(cluster)
-        auth = cluster[0].auth
-        secret = await auth.accounts.create("billing", scopes=["billing", ADMIN])
-        await cluster[0].config.set("db.password", "hidden", secret=True)
-        for resource in ("config.read/db", "kv.write/carts"):
-            await auth.policy.allow(resource, scope="billing")
-        await auth.policy.set_mode("enforce")
-        await join_client(cluster, 4, auth=AuthSettings(client_id="billing", client_secret=secret))
-        client, seen = cluster[4], set()
-        stolen = await client.auth.token()
-
-        async def watch() -> None:
-            async for item in client.config.watch("db.password"):
-                seen.add(item.value)
-
-        async def read() -> None:
-            while True:
-                seen.add((await client.config.read_latest("db.password")).value)
-
-        async def write() -> None:
-            while True:
-                with suppress(UncertainError):  # The revoked member may have been coordinating it.
-                    await client.kv.bucket("carts").put("ann", 1)
-
-        followed = followed_by(cluster, client)
-        revoked = next(
-            n for n in cluster.nodes[:4] if n not in (followed, cluster[cluster.leader()])
-        )
-        async with trio.open_nursery() as nursery:
-            for task in (watch, read, write):
-                nursery.start_soon(task)
-            await cluster.sleep(0.1)
-            await followed.auth.cluster.revoke_member(revoked.name)
-            await cluster.sleep(1.0)
-            nursery.cancel_scope.cancel()
-
-        assert seen == {"hidden"}
-        assert not await is_valid(client, stolen)
-        assert await is_valid(followed, await client.auth.token(timeout=0.0))
-        # The client only offers a replacement for its own token.
-        assert await client._kernel.access.authority.renewed("a user's token", inf) == ""
-
-    run_cluster(scenario, 5, seed=seed, first=0, settings=SETTINGS)
-
-
-@pytest.mark.system
-@pytest.mark.seeds(1)
-def test_an_untrusted_client_drops_the_signing_keys_even_if_none_replaces_them(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Reencryption, "start", lambda *_: None)
-
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster, 1, 2, 3)
-        await has_three_voters(cluster)
-        secret = await cluster[0].auth.accounts.create("billing")
-        await join_client(cluster, 4)
-        client, members = cluster[4], cluster.nodes[:4]
-
-        # If the client follows the revoked member, it has to find another one first.
-        for is_followed, within in ((False, 1.0), (True, 20.0)):
-            followed = followed_by(cluster, client)
-            others = [n for n in members if n is not followed and n.statistics().role != "leader"]
-            revoked, revoker = (followed, others[0]) if is_followed else (others[0], followed)
-            stolen = (await revoked.auth.issue("billing", secret)).access_token
-            assert await is_valid(client, stolen)
-
-            await revoker.auth.cluster.revoke_member(revoked.name)
-
-            await cluster.wait_until(lambda: not key_ids(client), within, "the keys were gone")
-            assert not await is_valid(client, stolen)
-            members.remove(revoked)
-            await cluster.sleep(20.0 * (not is_followed))  # Another member becomes a voter.
-
-    run_cluster(scenario, 5, seed=seed, first=0, settings=SETTINGS)

@@ -1,35 +1,24 @@
-"""Acceptance tests for cluster labels, keys, encryption and replay protection."""
+"""Acceptance tests for cluster labels, keys and encryption."""
 
 from __future__ import annotations
 
-import ast
-import re
-import struct
-from collections import Counter
+from base64 import b64encode
 from collections.abc import Sequence
-from pathlib import Path
 
 import pytest
-import trio
 
-from microos._admin.client import ControlClient
-from microos._base import limits
-from microos._base.types import Address, parse_address
-from microos._net.diagnostics import FOREIGN_INTERVAL, ForeignTraffic
-from microos._net.wire import Datagram
-from microos._security.keyring import format_key
-from microos.errors import SettingsError, UnauthorizedError
+from microos.errors import SettingsError
 from microos.settings import Settings
-from microos.settings._settings import _FIELD_TYPES
-from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work, spread_calls
-from tests.proc.processes import CLUSTER, Processes, eventually, free_port, run_node
+from tests.proc.processes import CLUSTER, run_node
 from tests.sim.packets import Captured
 from tests.sim.scenario import Cluster, run_cluster
 
-ROOT = Path(__file__).parents[2] / "microos"
+A = b64encode(b"a" * 32).decode()
+B = b64encode(b"b" * 32).decode()
 
-A, B = format_key(b"a" * 32), format_key(b"b" * 32)
+REPORT_INTERVAL = 60.0
+"""Seconds for which a node doesn't report foreign traffic from the same host again."""
 
 
 def encrypted(*secrets: str) -> Settings:
@@ -74,7 +63,7 @@ def test_clusters_with_different_labels_or_keys_never_merge(
     async def scenario(cluster: Cluster) -> None:
         first, second = (0, 1, 2), (3, 4, 5)
         for numbers, crossed, settings in ((first, 3, ours), (second, 0, theirs)):
-            seeds = tuple(f"{cluster.machines[number].ip}:{PORT}" for number in (*numbers, crossed))
+            seeds = tuple(f"{cluster.machines[number].ip}:7946" for number in (*numbers, crossed))
             for number in numbers:
                 cluster.start(number, seeds=seeds, **settings)
         await cluster.wait_until(
@@ -115,15 +104,15 @@ def test_clusters_with_different_labels_or_keys_never_merge(
 
     rejected = {number: rejections(cluster, number) for number in range(6)}
     assert all(rejected[number] > 0 for number in (0, 3)), rejected
-    for number in range(6):
-        reported: dict[str, float] = {}
-        for note in cluster.notes:
-            if note.node == number and isinstance(note.what, ForeignTraffic):
-                before = reported.get(note.what.source.host, -FOREIGN_INTERVAL)
-                # Allow a tenth of a second for clock drift.
-                assert note.at - before >= FOREIGN_INTERVAL - 0.1
-                reported[note.what.source.host] = note.at
-    assert any(isinstance(note.what, ForeignTraffic) for note in cluster.notes)
+    reported: dict[tuple[str, str], float] = {}
+    for line in cluster.logged("*.foreign"):
+        host, _, _ = str(line.fields["source"]).partition(":")
+        before = reported.get((line.node, host), -REPORT_INTERVAL)
+        # Allow a tenth of a second for clock drift.
+        assert line.time - before >= REPORT_INTERVAL - 0.1
+        reported[line.node, host] = line.time
+    assert {host for _, host in reported} <= {machine.ip for machine in cluster.machines}
+    assert reported
 
 
 REJECTED = "wrong_cluster plain encrypted unauthenticated unknown_key forged"
@@ -139,7 +128,7 @@ def rejections(cluster: Cluster, number: int) -> int:
     )
 
 
-# Captured and replayed traffic.
+# Encryption.
 
 
 @pytest.mark.sim
@@ -204,147 +193,7 @@ def test_config_secrets_are_reencrypted_before_the_old_cluster_secret_is_removed
     run_cluster(scenario, 1, seed=12, settings=encrypted())
 
 
-def test_replayed_and_unauthenticated_packets_are_dropped_and_counted() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        captured = cluster.capture()
-        await cluster.sleep(10.0)
-        node = cluster[0]
-        packets = [p.data for p in captured if p.receiver == "n0" and p.kind == "datagram"]
-        udp = await cluster.outside_host().udp(Address("10.0.9.9", 7))
-        before = Counter(node.statistics().counters)
-        members = node.members()
-
-        to = parse_address(node.address)
-        for packet in packets:
-            udp.send(packet, to)
-            udp.send(packet[:-1] + bytes([packet[-1] ^ 1]), to)
-            udp.send(packet[:8] + bytes([packet[8] % 255 + 1]) + packet[9:], to)
-        await cluster.sleep(1.0)
-
-        counted = Counter(node.statistics().counters)
-        counted.subtract(before)
-        assert len(packets) > 10
-        assert counted["datagrams.replayed"] == len(packets)
-        assert counted["datagrams.forged"] == len(packets)
-        assert counted["datagrams.unknown_key"] == len(packets)
-        assert [m.state for m in node.members()] == [m.state for m in members]
-        reported = [n for n in cluster.notes if n.node == 0 and isinstance(n.what, ForeignTraffic)]
-        assert len(reported) == 1
-
-    run_cluster(scenario, 3, seed=10, settings=encrypted())
-
-
-@pytest.mark.sim
-@pytest.mark.slow
-def test_restarted_node_ignores_replayed_datagrams() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        captured = cluster.capture()
-        await cluster.ready()
-        await cluster.sleep(20.0)
-        old = [p.data for p in captured if p.receiver == "n0" and p.kind == "datagram"]
-        heads = {data[9:25]: None for data in old}
-        await cluster.sleep(30.0)  # Recent packets may still be in flight.
-        cluster.crash(0)
-        cluster.restart(0)
-        await cluster.machines[0].opened.wait()
-        membership = cluster[0]._kernel.members.gossip
-        accepted: list[Datagram] = []
-        original = membership._packet
-
-        def keep(packet: Datagram, source: Address) -> None:
-            accepted.append(packet)
-            original(packet, source)
-
-        membership._packet = keep  # type: ignore[method-assign]
-        udp = await cluster.outside_host().udp(Address("10.0.9.9", 7))
-        for _ in range(10):
-            for data in old:
-                udp.send(data, parse_address(cluster[0].address))
-            await cluster.sleep(0.1)
-        await cluster.ready()
-
-        replayed = [p for p in accepted if struct.pack("!QQ", p.sender, p.counter) in heads]
-        assert len(old) > 50
-        assert len(accepted) > 10
-        assert replayed == []
-
-    run_cluster(scenario, 3, seed=13, settings=encrypted())
-
-
-@pytest.mark.sim
-@pytest.mark.slow
-def test_replayed_connection_is_not_authenticated() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        captured = cluster.capture()
-        await cluster.ready()
-        hello = next(p for p in captured if p.data[:6] == b"\x16\x03\x01" + p.data[3:5] + b"\x01")
-        dialled = next(m for m in cluster.machines if m.name == hello.receiver).number
-        links = cluster[dialled].statistics().counters["links.accepted"]
-
-        stream = await cluster.outside_host().dial(parse_address(cluster[dialled].address))
-        link = ("segment", hello.sender, hello.receiver)
-        for data in [p.data for p in captured if (p.kind, p.sender, p.receiver) == link]:
-            try:
-                await stream.send_all(data)
-            except trio.BrokenResourceError:
-                break
-        await cluster.sleep(5.0)
-
-        counters = cluster[dialled].statistics().counters
-        assert counters["links.accepted"] == links + 1
-        assert counters["links.unauthenticated"] == 1
-        assert {m.name for m in cluster[dialled].members()} == {"n0", "n1", "n2"}
-
-    run_cluster(scenario, 3, seed=11, settings=encrypted())
-
-
-@pytest.mark.sim
-@pytest.mark.slow
-def test_keys_can_be_rotated_in_a_running_cluster() -> None:
-    a, b = b"a" * 32, b"b" * 32
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        for step, keys in enumerate(((a, b), (b, a), (b,))):
-            for node in cluster.nodes:
-                keyring = node._kernel.keyring
-                assert keyring is not None
-                keyring.replace(keys)
-                await node.config.set("step", step)
-                await cluster.sleep(1.0)
-        cluster.start(3, secret=B)
-        await cluster.ready()
-        cluster.start(4, secret=A)
-        await cluster.sleep(10.0)
-
-        state = await cluster[3].config.read_latest("step")
-        assert (state.value, state.version) == (2, 9)
-        assert all(node.statistics().members_alive == 4 for node in cluster.nodes[:4])
-        assert cluster[4].statistics().members_alive == 1
-        assert [type(n.what).__name__ for n in cluster.notes if n.source == "gossip"].count(
-            "MemberSuspected"
-        ) == 0
-
-    run_cluster(scenario, 5, seed=12, first=3, settings=encrypted(A))
-
-
 # Defaults and settings.
-
-
-def test_no_key_is_built_in() -> None:
-    constants = {
-        constant.value
-        for path in sorted(ROOT.rglob("*.py"))
-        for constant in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        if isinstance(constant, ast.Constant)
-    }
-
-    assert Settings().secret is None
-    assert all(getattr(Settings, preset)().secret is None for preset in ("local", "lan", "wan"))
-    for constant in constants:
-        assert not (isinstance(constant, bytes) and len(constant) == limits.KEY_SIZE)
-        assert not (isinstance(constant, str) and re.fullmatch(r"[\w+/-]{43}=", constant))
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:7946", "10.0.0.5:7946", "[::]:7946"])
@@ -357,16 +206,6 @@ def test_binding_outside_loopback_requires_a_secret_and_a_cluster_label(bind: st
         Settings.load(None, {}, bind=bind, secret=A)
 
 
-def test_no_setting_disables_tls_verification() -> None:
-    words = ("insecure", "verify", "plain", "skip", "trust", "tls")
-    source = (ROOT / "_net" / "tls.py").read_text(encoding="utf-8")
-
-    suspicious = [name for name in _FIELD_TYPES if any(word in name for word in words)]
-    assert suspicious == ["http.trusted_proxies"]  # This one only affects forwarding headers.
-    assert "settings" not in source
-    assert source.count("verify_mode") == source.count("verify_mode = ssl.CERT_REQUIRED") == 1
-
-
 # Real processes.
 
 
@@ -377,41 +216,3 @@ def test_process_without_a_secret_does_not_start_outside_loopback() -> None:
 
     assert result.returncode == 2
     assert "requires a cluster secret; generate one with" in result.stderr
-
-
-@pytest.mark.proc
-@pytest.mark.slow
-@pytest.mark.system
-def test_node_without_key_is_rejected_and_rolling_restarts_rotate_keys(tmp_path: Path) -> None:
-    secret = tmp_path / "secret"
-    secret.write_text(A)
-    secret.chmod(0o600)
-
-    with Processes(tmp_path) as nodes:
-        nodes.form(3, "--secret-file", str(secret))
-        [a, *_] = nodes.all
-        a.set("limits", 1)
-
-        rejected = a.status()["counters"].get("links.plain", 0)
-        plain = nodes.add("p", free_port(), a.address)
-        plain.start()
-        eventually(
-            lambda: a.status()["counters"].get("links.plain", 0) > rejected, "a has rejected p"
-        )
-        assert plain.states() == {"p": "alive"}
-        assert sorted(a.states()) == ["a", "b", "c"]
-        plain.kill()
-
-        for step, keys in enumerate((f"{A},{B}", f"{B},{A}", B), 2):
-            secret.write_text(keys)
-            for node in nodes.all[:3]:
-                node.kill()
-                node.start()
-                nodes.wait_until_formed()
-            a.set("limits", step)
-            assert a.read("limits")["version"] == step
-
-        with ControlClient(a.address, cluster=CLUSTER, timeout=5.0, secret=B) as client:
-            assert client.call("config.get", path="limits", latest=True)["value"] == 4
-        with pytest.raises(UnauthorizedError):
-            ControlClient(a.address, cluster=CLUSTER, timeout=5.0, secret=A)

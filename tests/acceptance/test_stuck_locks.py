@@ -18,7 +18,7 @@ from microos.settings import Settings
 from microos.sync._messages import ForceRelease
 from microos.sync._state_machine import LockStateMachine
 from tests.acceptance.test_client import start_client
-from tests.acceptance.test_untrusted_resources import run
+from tests.security.test_untrusted_resources import run
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]

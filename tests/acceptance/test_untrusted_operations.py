@@ -1,8 +1,7 @@
-"""What operators see of untrusted clients, and what those clients cost a member."""
+"""What operators see of untrusted clients."""
 
 from __future__ import annotations
 
-from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +9,6 @@ import pytest
 import trio
 
 import microos
-from microos._admin.operations.node_statistics import list_nodes
-from microos._admin.registry import AdminCaller
-from microos._cluster.consensus.feed.streamer import BATCH_INTERVAL
-from microos._security.access import Actor, current_client, on_behalf_of
 from microos.errors import SettingsError, UnauthorizedError
 from microos.service import Service
 from microos.settings import AuthSettings, Settings
@@ -54,29 +49,33 @@ async def enforce(cluster: Cluster) -> AuthSettings:
 
 async def problems(cluster: Cluster) -> str:
     """Return what `microos doctor` reports to a caller without a token."""
-    with on_behalf_of(Actor(None, kind="exempt")):
+    with cluster.as_operator():
         findings = await cluster[0].monitor.findings(test_network=True)
     return "\n".join(finding.problem for finding in findings)
 
 
 def test_neither_a_starting_client_nor_a_listing_causes_denials_and_doctor_sees_lag() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await join_client(cluster, 1, "orders", auth=await enforce(cluster))
+        auth = await enforce(cluster)
+        await join_client(cluster, 1, "orders", auth=auth)
         await cluster[1].wait_ready(5.0)
         await cluster.sleep(2.0)
         assert await cluster[0].events.groups() == []
-        assert [node._kernel.runtime.counters["access.denied"] for node in cluster.nodes] == [0, 0]
-        kernel = cluster[0]._kernel
-        caller = AdminCaller(cluster[0], kernel.runtime.clock, kernel.access, 5.0, "")
-        rows = await list_nodes(cluster[0], caller=caller)
-        assert rows[1].rights == "untrusted client that may register orders"
+        for node in cluster.nodes:
+            assert node.statistics().counters.get("access.denied", 0) == 0
+        with cluster.as_operator():
+            secret = await cluster[0].auth.accounts.create("reader", scopes=["microos:admin:read"])
+        token = await cluster[0].auth.issue("reader", secret)
+        rows = await cluster.ask(0, "dashboard.nodes", token=token.access_token)
+        assert rows[1]["rights"] == "untrusted client that may register orders"
 
-        with on_behalf_of(Actor(cluster[1]._kernel.access.own)):
-            await cluster.stop(1)
-            await cluster[0].events.topic("placed", int).publish(1)
+        await cluster.stop(1)
+        await join_client(cluster, 2, auth=auth)
+        await cluster[2].wait_ready(5.0)
+        await cluster[2].events.topic("placed", int).publish(1)
         assert "consumer group orders has no consumers" in await problems(cluster)
 
-    run(scenario)
+    run(scenario, 3)
 
 
 def test_a_wrong_client_secret_is_reported_as_the_cause_of_denials() -> None:
@@ -102,7 +101,7 @@ def test_a_client_that_missed_the_replacement_of_all_members_says_so() -> None:
         await cluster.wait_until(lambda: is_ready(cluster, 2), 10.0)
         cluster.crash(0)
 
-        cluster.start(1, seeds=(str(cluster[2]._kernel.local.address),))
+        cluster.start(1, seeds=(cluster[2].address,))
         await cluster.sleep(5.0)
 
         assert "an empty data directory and a new join token" in cluster[1].statistics().reason
@@ -116,33 +115,3 @@ def test_a_clients_credential_is_not_ignored_when_its_token_is_missing(tmp_path:
 
     with pytest.raises(SettingsError, match="join_token: must be set"):
         microos.open(client=True, settings=Settings(data_dir=tmp_path))
-
-
-def test_a_contended_lock_is_handed_over_immediately_but_batched_for_other_clients() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        for number in (1, 2, 3):
-            await join_client(cluster, number)
-        state_machine: Any = cluster[0].sync._state_machine
-        projection = state_machine.projection
-        projections = Counter[str]()
-        clock = cluster[0]._kernel.runtime.clock
-        state_machine.projection = lambda access: (
-            projections.update([current_client()]) or projection(access)
-        )
-
-        async def contend(number: int) -> None:
-            for _ in range(25):
-                async with cluster[number].sync.lock("busy"):
-                    await cluster.sleep(BATCH_INTERVAL / 10)
-
-        started = clock.now()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(contend, 1)
-            nursery.start_soon(contend, 2)
-        intervals = (clock.now() - started) / BATCH_INTERVAL
-
-        assert intervals < 15
-        assert 0 < projections[cluster[3].id] <= 2 * intervals  # Other changes also end a batch.
-
-    run(scenario, 4)

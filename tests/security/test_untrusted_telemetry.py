@@ -25,6 +25,7 @@ from microos.settings import AuthSettings
 from microos.trace._traces import KEEP
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.security import attacker
 from tests.sim.scenario import Cluster, run_cluster
 from tests.spans import trace_id_of
 
@@ -83,7 +84,7 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)
         member, web, reader = cluster.nodes
-        kernel, ids = web._kernel, []
+        ids = []
         for node in (member, web):
             with (
                 pytest.raises(KeyError),
@@ -104,9 +105,7 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
             for number in range(limits.TRACE_SPANS_MAX - 1)
         ]
         body = encode({ids[0]: [replace(theirs[0], name="forged"), *forged]})
-        await kernel.calls.attempt(
-            member._kernel.node_id, KEEP, body, kernel.runtime.clock.now() + 5
-        )
+        await attacker.request(web, member.id, KEEP, body)
         await cluster.sleep(4.0)
 
         stored = await member.traces._bucket.get(ids[0]) or []
@@ -126,12 +125,9 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
         async def impersonate(call: IncomingCall) -> bytes:
             return encode_in_order(report)
 
-        kernel.calls._handlers[METRICS] = impersonate
+        web._kernel.calls._handlers[METRICS] = impersonate
         assert (await member.metrics.cluster("orders")).value == 7
-        deadline = kernel.runtime.clock.now() + 5
-        await kernel.calls.attempt(
-            member._kernel.node_id, CHECKPOINT, encode_in_order(report), deadline
-        )
+        await attacker.request(web, member.id, CHECKPOINT, encode_in_order(report))
         orders.inc()
         assert (await member.metrics.cluster("orders")).value == 8
         assert "payments" not in render_cluster(

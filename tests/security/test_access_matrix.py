@@ -31,15 +31,16 @@ from math import inf
 from typing import Any, get_args
 
 import pytest
+import trio
 
 import microos
+from microos import Node
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller, AdminOperation
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._cluster.gateway import TOKEN_MAX_AGE
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
-from microos._node.node import Node
 from microos._security.access import (
     ADMIN,
     ADMIN_READ,
@@ -94,6 +95,7 @@ from microos.task._state_machine import TaskStateMachine
 from microos.trace._traces import ids_with_prefix
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.security import attacker
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -141,21 +143,19 @@ async def receive(node: Node) -> Any:
 
 async def send(node: Node) -> Any:
     """Publish a message, which a node may silently drop, and return what the subscriber saw."""
-    clock = node._kernel.runtime.clock
     DELIVERED.clear()
     await node.publish("other", SECRET)
-    await clock.sleep_until(clock.now() + 0.5)
+    await trio.sleep(0.5)
     return DELIVERED
 
 
 def submit(node: Node, state_machine: Any, command: object) -> Any:
-    return node._kernel.log.execute(state_machine, command, timeout=2.0)
+    return attacker.submit(node, state_machine, command, timeout=2.0)
 
 
 def request(node: Node, endpoint: str, body: object) -> Any:
-    kernel = node._kernel
-    deadline = kernel.runtime.clock.now() + 2.0
-    return kernel.calls.attempt(kernel.members.with_log()[0], endpoint, encode(body), deadline)
+    member = node._kernel.members.with_log()[0]
+    return attacker.request(node, member, endpoint, encode(body), timeout=2.0)
 
 
 async def create_account(node: Node) -> None:
@@ -658,10 +658,7 @@ class Matrix:
         await policy.deny("microos.*", scope="no-admin", priority=1)
         for each in (node, holder):
             own = await self.identity("ann", [*PLATFORM_SCOPES, "data"])
-            each._kernel.access.call_token = await each._features.auth_driver.issuer.bind_own(
-                own.token
-            )
-            each._kernel.access.own = own
+            await attacker.use_account(each, own)
         await policy.set_mode("enforce")
 
         for each in (node, holder, cluster[MEMBER]):
@@ -735,11 +732,7 @@ class Matrix:
     async def become(self, number: int, identity: Identity | None) -> Node:
         """Give a node a service account, and return the node."""
         node = self.cluster[number]
-        if identity is not None:
-            node._kernel.access.call_token = await node._features.auth_driver.issuer.bind_own(
-                identity.token
-            )
-        node._kernel.access.own = identity
+        await attacker.use_account(node, identity)
         await self.cluster.sleep(TOKEN_MAX_AGE)
         await node._kernel.log.barrier(timeout=5.0)
         return node
@@ -858,14 +851,13 @@ class Matrix:
         }
         for number in (MEMBER, CLIENT):
             node = await self.become(number, allowed)
-            kernel = node._kernel
-            send = partial(kernel.calls.attempt, holder.node_id)
+            send = partial(attacker.request, node, holder.node_id)
             for endpoint in sorted(served - ordinary):
                 with pytest.raises(UnauthorizedError, match="is internal"):
-                    await send(endpoint, b"", kernel.runtime.clock.now() + 5.0, flags=APPLICATION)
+                    await send(endpoint, b"", flags=APPLICATION)
             for endpoint in ("shop.on_message", "shop.on_event", f"shop.{SECRET}"):
                 with pytest.raises(RejectedError, match="is not registered"):
-                    await send(endpoint, encode([1]), kernel.runtime.clock.now() + 5.0)
+                    await send(endpoint, encode([1]))
             for endpoint in ("db.shop.tables", "microos.checks"):
                 with pytest.raises(UnauthorizedError, match="is internal"):
                     await node.call(microos.remote(endpoint, returns=Any), node="n1")

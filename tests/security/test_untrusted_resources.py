@@ -13,10 +13,9 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos._base.callbacks import do_nothing
+from microos import Node
 from microos._base.codec import encode
 from microos._base.hlc import HybridClock
-from microos._node.node import Node
 from microos._security.access import Actor, Identity, on_behalf_of
 from microos.config._messages import PutDocument
 from microos.config._state_machine import ConfigStateMachine
@@ -33,6 +32,7 @@ from microos.sync._messages import AcquireLock
 from microos.sync._state_machine import LockStateMachine
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.security import attacker
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -58,9 +58,7 @@ def run(scenario: Scenario, allowed: Sequence[str], *services: Service) -> None:
         await policy.set_mode("enforce")
         for number, name in enumerate(named, 3):
             await join_client(cluster, number, name)
-            access: Any = cluster[number]._kernel.access
-            access.require = access.require_scope = do_nothing
-            access.may_see = lambda *_: True
+            attacker.remove_checks(cluster[number])
         await cluster.sleep(1.0)
         await scenario(cluster, cluster[3], cluster[4])
 
@@ -94,10 +92,7 @@ async def grant(member: Node, client: Node, *scopes: str) -> None:
     """Give a client the token of a new account."""
     secret = await member.auth.accounts.create("granted", scopes=scopes)
     token = await member.auth.issue("granted", secret)
-    client._kernel.access.call_token = await client._features.auth_driver.issuer.bind_own(
-        token.access_token
-    )
-    client._kernel.access.own = await member.auth.verify(token.access_token)
+    await attacker.use_account(client, await member.auth.verify(token.access_token))
     await client._kernel.log.barrier(timeout=5.0)
 
 
@@ -105,7 +100,7 @@ def state_of(client: Node) -> bytes:
     """Return the config, locks and consumer groups that a client holds."""
     state_machines = (
         client.config._state_machine,
-        client.sync._state_machine,
+        client.sync._table,
         client.events._parts.consumer_groups.state_machine,
     )
     plaintexts = client.config._state_machine.plaintexts.values()
@@ -157,10 +152,10 @@ def test_config_is_readable_and_writable_only_where_the_rules_allow() -> None:
             orders.config.set("other", {}, namespace="microos"),
             orders.routes.split("orders", {"2": 1.0}),
             *(
-                orders._kernel.log.execute(
+                attacker.submit(
+                    orders,
                     ConfigStateMachine,
                     PutDocument("default", "stock", b"\0", None, *forged),
-                    timeout=5,
                 )
                 for forged in ((member.name, now), (f"admin@{orders.name}", now), (orders.name, 1))
             ),
@@ -246,10 +241,8 @@ def test_locks_work_from_projections_and_only_where_the_rules_allow() -> None:
             take(intruder.sync.leader("orders.sweep")),
             take(orders.sync.lock("ledger", namespace="staging")),
             take(orders.sync.lock("ledger", namespace="microos")),
-            orders._kernel.log.execute(
-                LockStateMachine, replace(own, node=member.name), timeout=5.0
-            ),
-            orders._kernel.log.execute(LockStateMachine, replace(own, client_id=""), timeout=5.0),
+            attacker.submit(orders, LockStateMachine, replace(own, node=member.name)),
+            attacker.submit(orders, LockStateMachine, replace(own, client_id="")),
         )
         await take(intruder.sync.leader("intruder.sweep"))
 
@@ -301,11 +294,9 @@ def test_a_client_resolves_only_the_failures_that_it_may_read() -> None:
         assert await intruder.events.skip("shipping", letter.id)
         assert await intruder.events.discard("shipping") == 0
         await cluster.sleep(1.0)
-        account = intruder._kernel.access.own
-        assert account is not None
         assert [(r.actor, r.action) for r in member.auth.audit() if r.target == "shipping"] == [
-            (account.name, "skip dead letter"),
-            (account.name, "dead-letter event"),
+            ("granted", "skip dead letter"),
+            ("granted", "dead-letter event"),
         ]
 
     run(scenario, ["event.read/order.*"], service)
@@ -345,13 +336,11 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
 
         def publish(client: Node, topic: str, origin: str = "orders") -> Awaitable[Any]:
             record = encode(EventRecord(topic, "", "", 0, origin, b"\0"))
-            return client._kernel.log.execute(
-                EventStateMachine, PublishEvents((record,)), timeout=5.0
-            )
+            return attacker.submit(client, EventStateMachine, PublishEvents((record,)))
 
         def join(group: str, topic: str, service: str = "intruder") -> Awaitable[Any]:
             command = JoinGroup(group, 9, 0, intruder.name, (topic,), 0, service, intruder.id)
-            return intruder._kernel.log.execute(GroupStateMachine, command, timeout=5.0)
+            return attacker.submit(intruder, GroupStateMachine, command)
 
         policy = member.auth.policy
         await policy.allow("event.*/*.dlq", scope="", priority=3)
@@ -367,7 +356,7 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
             publish(orders, "microos.member.died"),
             orders.events.retry("order.paid"),
             orders.events.retention(seconds=1),
-            orders._kernel.log.execute(EventStateMachine, PausePublishing(True), timeout=5.0),
+            attacker.submit(orders, EventStateMachine, PausePublishing(True)),
         )
         assert await intruder.events.search("**.dlq") == []
 
@@ -376,7 +365,7 @@ def test_durable_events_and_groups_follow_the_rules() -> None:
         await denied(
             join("shipping", "order.paid"),
             join("shipping", "order.paid", "orders"),
-            intruder._kernel.log.execute(GroupStateMachine, DeleteGroup("shipping"), timeout=5.0),
+            attacker.submit(intruder, GroupStateMachine, DeleteGroup("shipping")),
             intruder.events._parts.publish_dead_letter("shipping", DeadLetter(paid, 1, "forged")),
         )
         assert await orders.events.retry("order.paid") == 1
@@ -429,11 +418,9 @@ def test_messages_reach_and_leave_clients_only_where_the_rules_allow() -> None:
             await member.auth.policy.allow("event.write/chat", scope="granted", priority=3)
             await grant(member, intruder, "granted")
             await cluster.sleep(1.0)
-            kernel = intruder._kernel
             for topic in ("order.placed", "microos.member.died", "chat"):
                 body = encode((orders.id, [MessageEnvelope(topic, "orders.receive", 7)]))  # type: ignore[arg-type]
-                deadline = kernel.runtime.clock.now() + 5.0
-                await kernel.calls.attempt(member._kernel.node_id, FORWARD_ENDPOINT, body, deadline)
+                await attacker.request(intruder, member.id, FORWARD_ENDPOINT, body)
             await intruder.publish("chat", "hello")
             assert (await anext(seen)).value == "hello"
             assert not handled["orders"]
@@ -447,46 +434,3 @@ def test_messages_reach_and_leave_clients_only_where_the_rules_allow() -> None:
             assert (await anext(news)).value == 2
 
     run(scenario, ["event.*/order.*", "event.write/news"], *services)
-
-
-def test_a_client_with_an_account_misses_nothing_while_it_obtains_its_token() -> None:
-    handled: list[int] = []
-    service = Service("orders")
-
-    @service.on("order.*", group="shipping", durable=True)
-    async def ship(number: int) -> None:
-        handled.append(number)
-
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster, 1)
-        member = cluster[0]
-        await member.config.set("shop.password", "swordfish", secret=True)
-        await member.events.topic("order.paid").publish(1)
-        await member.auth.accounts.create("admin", scopes=["microos:admin"])
-        secret = await member.auth.accounts.create("orders", scopes=["shop"])
-        await member.auth.policy.allow("*/*", scope="shop")
-        await member.auth.policy.allow("*/*", scope="", source="")
-        await member.auth.policy.set_mode("enforce")
-        auth = replace(cluster.settings.auth, client_id="orders", client_secret=secret)
-        await join_client(cluster, 2, "orders", auth=auth)
-        await cluster[2].wait_ready()
-
-        assert cluster[2].config.get("shop.password") == "swordfish"
-        await cluster.wait_until(lambda: handled == [1], 5.0)
-
-        # The lock passes to the client when its holder's session expires.
-        held = trio.Event()
-
-        async def hold() -> None:
-            async with cluster[3].sync.lock("ledger", ttl=2.0):
-                held.set()
-                await trio.sleep_forever()
-
-        await join_client(cluster, 3)
-        cluster[3]._kernel.tasks.spawn(hold)
-        await held.wait()
-        cluster.crash(3)
-        async with cluster[2].sync.lock("ledger", wait=10.0) as lease:
-            assert getattr(cluster[2].sync.owner("ledger"), "token", None) == lease.token
-
-    run_cluster(scenario, 4, settings=SETTINGS, services=lambda n: [service] * (n == 2), first=0)

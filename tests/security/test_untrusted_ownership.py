@@ -10,12 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 import microos
+from microos import Node
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._base import limits
-from microos._base.callbacks import do_nothing
 from microos._base.types import registered_id
-from microos._node.node import Node
 from microos._security.access import ADMIN, SIGN_UP, Identity, acting_as
 from microos.auth import _passwords as passwords
 from microos.auth._messages import CreateAccount, StoredAccount
@@ -30,7 +29,8 @@ from microos.task._schedules import AdvanceSchedule, ScheduleSpec
 from microos.task._state_machine import TaskStateMachine
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
-from tests.acceptance.test_untrusted_resources import denied
+from tests.security import attacker
+from tests.security.test_untrusted_resources import denied
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -118,8 +118,7 @@ def test_a_callee_cannot_reuse_the_token_of_a_service_or_of_an_operator() -> Non
             with acting_as(user):
                 assert await web.call(FORWARD) == seen
 
-        access: Any = callee._kernel.access
-        access.require = access.require_scope = do_nothing
+        attacker.remove_checks(callee)
         list_accounts = operations()["account.list"]
         # The member runs `neighbor`, which mustn't make Bob's token valid for the rest of it.
         for token in dict.fromkeys(each.token for each in (*received, restricted)):
@@ -151,8 +150,7 @@ def test_signing_users_up_grants_nothing_beyond_the_own_application_scopes(
         await cluster[0].auth.accounts.create("root", scopes=[ADMIN])
         web = await join_with_account(cluster, 1, "web", SIGN_UP, "shop", "microos:admin:read")
         accounts = web.auth.accounts
-        access: Any = web._kernel.access
-        access.require_scope = do_nothing
+        attacker.remove_checks(web)
         create = partial(accounts.create, "eve", user=True)
 
         await accounts.create("ann", secret="plum-otter-vivid-7391", user=True, scopes=["shop"])
@@ -178,7 +176,7 @@ def test_signing_users_up_grants_nothing_beyond_the_own_application_scopes(
                 web._features.auth_driver.log.audit_context(), replace(forged, is_user=True)
             )
             with pytest.raises(RejectedError, match=r"invalid account name|unsupported hash"):
-                await web._kernel.log.execute(AuthStateMachine, command, timeout=5.0)
+                await attacker.submit(web, AuthStateMachine, command)
         monkeypatch.setattr(limits, "SIGN_UP_ACCOUNTS_MAX", 3)
         with pytest.raises(LimitError):
             await create()
@@ -211,9 +209,6 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         async def groups() -> list[str]:
             return [each.name for each in await member.events.groups()]
 
-        async def submit(state_machine: Any, command: object) -> Any:
-            return await squatter._kernel.log.execute(state_machine, command, timeout=5.0)
-
         def join(group: str) -> JoinGroup:
             return JoinGroup(group, 9, 0, squatter.name, ("**",), 0, "squatter", squatter.id)
 
@@ -230,12 +225,14 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
 
         monkeypatch.setattr(limits, "CLIENT_GROUPS_MAX", 1)
         monkeypatch.setattr(limits, "SERVICE_SCHEDULES_MAX", 1)
-        await submit(GroupStateMachine, join("refunds"))
+        await attacker.submit(squatter, GroupStateMachine, join("refunds"))
         with pytest.raises(LimitError):
-            await submit(GroupStateMachine, join("invoices"))
+            await attacker.submit(squatter, GroupStateMachine, join("invoices"))
         spec = ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0)
         for name, verdict in (("squatter.a", "done"), ("squatter.b", "full")):
-            result = await submit(TaskStateMachine, AdvanceSchedule(name, None, spec, 0.0, 1e11))
+            result = await attacker.submit(
+                squatter, TaskStateMachine, AdvanceSchedule(name, None, spec, 0.0, 1e11)
+            )
             assert result.verdicts == (verdict,)
 
         # The replacement of revoked machines resumes where they stopped.
@@ -251,7 +248,7 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
         assert await groups() == ["billing", "refunds"]
         monkeypatch.setattr(limits, "EVENT_GROUPS_MAX", 2)
         wanted = JoinGroup(needed, 9, 0, member.name, ("**",), 0, "accounts")
-        joined = await member._kernel.log.execute(GroupStateMachine, wanted, timeout=5.0)
+        joined = await attacker.submit(member, GroupStateMachine, wanted)
         assert joined.has_created
         assert await groups() == ["billing", needed]
 

@@ -9,25 +9,20 @@ from typing import Any
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import encode
 from microos._base.types import registered_id, untrusted_node_id
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.calls.outgoing import CallerStreams
-from microos._cluster.calls.streams import ItemReceiver
-from microos._cluster.consensus.feed.protocol import FEED, FeedRequest, FeedResponse
-from microos._cluster.membership.health import HealthAdvert
-from microos._cluster.membership.roster import AnnounceClient, ClientRoster
-from microos._net.handshake import HandshakeConnection, UseLink, exchange_hellos, link_frame
+from microos._cluster.consensus.feed.protocol import FeedRequest
+from microos._cluster.membership.roster import ClientRoster
+from microos._net.handshake import UseLink, link_frame
 from microos._net.wire import Channel, pack_frames
-from microos._node.node import Node
 from microos.errors import MicroosError
 from microos.rpc.core import RpcConnection
 from microos.rpc.reassembly import ReassemblyTotal
 from tests.acceptance.test_admission import form_cluster
 from tests.acceptance.test_untrusted_clients import join_client, run
+from tests.security import attacker
 from tests.sim.scenario import Cluster
 
 pytestmark = [pytest.mark.sim]
@@ -42,22 +37,13 @@ async def form_voters(cluster: Cluster) -> None:
     await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
 
 
-async def begin_handshake(node: Node, member: Node, **claims: Any) -> HandshakeConnection:
-    """Perform a handshake, except for the `UseLink` that completes it."""
-    links = node._kernel.transport.links
-    connection = HandshakeConnection(await links.network.dial(member._kernel.local.address))
-    await connection.secure_outbound(links.tls_factory, links.clock, None)
-    await exchange_hellos(connection, links.label, replace(links.me(), **claims))
-    return connection
-
-
 @pytest.mark.parametrize("number", [2, 3], ids=["member", "client"])
 def test_a_handshake_cannot_outlast_a_revocation(number: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_voters(cluster)
         await join_client(cluster, 3, "thumbnails")
         await cluster.sleep(1.0)
-        connection = await begin_handshake(cluster[number], cluster[0])
+        connection = await attacker.begin_handshake(cluster[number], cluster[0])
         await cluster[0].auth.cluster.revoke_member(cluster[number].name)
         await connection.stream.send_all(link_frame(UseLink()))
         await cluster.sleep(0.5)
@@ -80,7 +66,7 @@ def test_a_client_cannot_shed_its_service_by_calling_on_a_replaced_connection() 
         links: Any = cluster[3]._kernel.transport.links
         links.dial = hang
         for boot in (5, 5, 6):
-            connections.append(await begin_handshake(cluster[3], cluster[0], boot=boot))
+            connections.append(await attacker.begin_handshake(cluster[3], cluster[0], boot=boot))
             await connections[-1].stream.send_all(link_frame(UseLink()))
             await cluster.sleep(0.05)
 
@@ -103,11 +89,8 @@ def test_a_client_that_pretends_to_leave_stays_revocable_until_it_is_disconnecte
         client: Any = cluster[3]._kernel
         transport: Any = client.transport
         transport.disconnect_unregistered = lambda: None
-        local = client.local
-        farewell = AnnounceClient(
-            local.node_id, local.boot, local.name, local.address, "", b"", HealthAdvert(), True
-        )
-        await client.log.execute(ClientRoster, farewell, timeout=5.0)
+        farewell = attacker.announcement(cluster[3], is_leaving=True)
+        await attacker.submit(cluster[3], ClientRoster, farewell)
         await cluster.sleep(10.0)
         assert len(cluster[0].auth.cluster.machines()) == 2
 
@@ -142,20 +125,15 @@ def test_one_machine_cannot_take_all_links_or_state_streams(
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
         await join_client(cluster, 1)
-        member = cluster[0]._kernel
-        client: Any = cluster[1]._kernel
-        invented = untrusted_node_id("0" * 15, registered_id(client.node_id))
-        hello = replace(client.transport._hello(), node_id=invented)
-        key = client.registered.credentials.own_entry().key[:32]
-        assert member.transport._admit(hello, key) == "too_many_processes"
+        member, client = cluster[0], cluster[1]
+        invented = untrusted_node_id("0" * 15, registered_id(client.id))
+        hello = attacker.hello(client, node_id=invented)
+        key = attacker.public_key(client)
+        assert member._kernel.transport._admit(hello, key) == "too_many_processes"
 
         async def follow() -> None:
-            feed = ItemReceiver[FeedResponse](
-                FEED, FeedResponse, scheduler=client.calls.scheduler, idle=inf, at_caller=True
-            )
-            body, streams = encode(FeedRequest()), CallerStreams(None, feed)
             with suppress(MicroosError):
-                await client.calls.attempt(member.node_id, FEED, body, inf, streams=streams)
+                await attacker.open_feed(client, member.id, FeedRequest(), timeout=inf)
 
         async with trio.open_nursery() as nursery:
             for _ in range(8):
