@@ -893,3 +893,17 @@ def test_messages_of_an_operation_can_be_encoded() -> None:
     harness.write_if(5)
 
     assert all(encode(ask.request) for ask in harness.asks)
+
+
+def test_retry_of_a_write_that_may_have_arrived_never_goes_to_another_coordinator() -> None:
+    harness = Harness("d")
+    number = harness.write_if()
+    [coordinator] = harness.asked
+    while harness.asks:  # The direct request fails, and so do the forwarded ones.
+        harness.silent(harness.asked[0])
+
+    harness.up("abc".replace(coordinator, ""))
+    harness.wait(0.2)
+
+    assert harness.asked == []
+    assert isinstance(harness.done[number], UncertainError)

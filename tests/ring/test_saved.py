@@ -7,7 +7,7 @@ import pytest
 from microos.ring.entry import version_of
 from microos.ring.messages import KeyWriteRequest, ReplicaCode
 from microos.ring.saved import ReplicaMerge, UnusableReplicasError, freeze
-from tests.ring.harness import NAME, SETTINGS, Harness, entry
+from tests.ring.harness import NAME, SETTINGS, Harness, entry, moved
 
 WALL = 1_700_000_000.0
 
@@ -56,3 +56,13 @@ def test_two_files_of_three_are_not_enough() -> None:
     """The third owner may have been the only one to store a delete at level `one`."""
     with pytest.raises(UnusableReplicasError, match="1 of the 3 workers"):
         load(Harness("a"), Harness("b"))
+
+
+def test_files_from_an_earlier_run_of_the_same_nodes_are_not_used() -> None:
+    merge = ReplicaMerge(moved("a2b2c2").ring, SETTINGS.memory, 100.0, WALL)
+    for name in "abc":
+        data = b"".join(freeze(Harness(name).core.replica, 100.0, WALL))
+        list(merge.add("keys", data))
+
+    with pytest.raises(UnusableReplicasError, match="the ring has changed"):
+        merge.finish()

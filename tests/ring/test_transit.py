@@ -105,3 +105,10 @@ def test_a_repair_or_transfer_stores_the_ttl_that_remains_on_arrival() -> None:
         ends.append(expiry_of(entry) / 1000.0 - harness.now)
 
     assert ends == pytest.approx([60.0, 30.0], abs=0.002)
+
+
+def test_a_third_clock_that_is_slightly_ahead_is_not_mistaken_for_a_delay() -> None:
+    a, b, fast = Peer("a"), Peer("b"), Peer("c", wall=1000.5)
+    assert a.send(b, WRITE, 1.0) == fast.send(b, WRITE, 2.0) == 60
+
+    assert a.send(b, WRITE, 3.0) == 60

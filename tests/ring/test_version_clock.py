@@ -73,3 +73,12 @@ def test_absurd_stamps_do_not_use_up_all_versions() -> None:
         with pytest.raises(RemoteProtocolError):
             stamps.observe((1 << 63) - 1, 0.0)
     assert STAMP_MAX < stamps.next(1e9) < stamps.next(1e9) < 1 << 63
+
+
+def test_an_old_stamp_does_not_set_the_clock_back() -> None:
+    clock = VersionClock(wall=1000.0, now=0.0)
+    clock.next(0.0)
+
+    clock.observe(1, 0.0)
+
+    assert clock.peek(1.0) == 1_001_000 << COUNTER_BITS
