@@ -516,6 +516,16 @@ def test_stall_causes_no_accusations() -> None:
     assert state(node, "b").state is MemberState.SUSPECT
 
 
+def test_stall_discards_pending_probes() -> None:
+    node = core_with("a")
+    while not any(isinstance(message, Ping) for message in sent_messages(node.take())):
+        node.wake(node.deadline)
+
+    node.wake(node.deadline + 10.0)
+
+    assert node.take().dials == (), "the old probe must not time out and fall back to TCP"
+
+
 def test_stall_postpones_pending_suspicions() -> None:
     node = core_with("a", "b")
     node.receive(suspect("b", 10, by="a"), sender("a"), 1.0)

@@ -138,3 +138,12 @@ def test_backtracking_continues_after_the_transferred_snapshot() -> None:
     found.start_backtracking()
 
     assert found.next == 10
+
+
+def test_a_hint_never_moves_next_back_to_an_acknowledged_entry() -> None:
+    follower = progress(next=10)
+    follower.acknowledge(Index(5))
+
+    assert follower.reject(Index(9), hint=Index(2))
+
+    assert follower.next == 6
