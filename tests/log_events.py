@@ -6,9 +6,15 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 from microos._telemetry.log_record import LogRecord
+from microos.log._recent import recent
 
 if TYPE_CHECKING:
     from tests.sim.scenario import Cluster
+
+
+def forget_recent_lines() -> None:
+    """Empty the buffer that all nodes of this process share, so `doctor` ignores earlier tests."""
+    recent._lines.clear()
 
 
 def is_logged(what: object, *events: str) -> TypeGuard[LogRecord]:

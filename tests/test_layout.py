@@ -15,7 +15,7 @@ from typing import TypeGuard
 import pytest
 
 from microos._base.exports import INTEGRATIONS
-from tests.public_api import assignments
+from tests.public_api import assignments, exports
 
 ROOT = Path(__file__).parent.parent / "microos"
 
@@ -263,3 +263,29 @@ def test_private_attributes_stay_within_their_package() -> None:
                 found.setdefault(module(path), set()).add(name)
 
     assert found == PRIVATE_ACCESSES, "pass the internal object, or give the operation a name"
+
+
+def uses_of_internals(path: Path) -> Iterator[str]:
+    """Yield the private attributes and the unexported names of microos that a file uses."""
+    public = {"microos", "microos.testing"}
+    for name in exports():
+        public |= {name, name.rpartition(".")[0]}
+    for name in imports(path):
+        if name.partition(".")[0] == "microos" and name not in public:
+            yield name
+    tree = ast.parse(path.read_text(encoding="utf-8"))
+    yield from private_accesses(tree)
+    for node in ast.walk(tree):
+        # `monkeypatch` also accepts a dotted name.
+        if isinstance(node, ast.Constant) and re.match(r"microos[\w.]*\._", str(node.value)):
+            yield str(node.value)
+
+
+def test_acceptance_tests_use_only_the_public_api() -> None:
+    paths = sorted((ROOT.parent / "tests/acceptance").glob("*.py"))
+    found = {path.name: set(uses_of_internals(path)) for path in paths}
+
+    assert found
+    assert {name: uses for name, uses in found.items() if uses} == {}, (
+        "observe as a user would, or move the test to the folder of the package that it inspects"
+    )

@@ -8,23 +8,23 @@ assert not any(check.errors.values())
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
 import trio
 
-from microos._node.node import Node
-from microos._security.keyring import format_key
+from microos import Node
 from microos.errors import MicroosError
-from microos.kv._bucket import Bucket
+from microos.kv import Bucket
 from microos.settings import Settings
 from tests.acceptance.work import AGAIN, spread_calls
 from tests.sim.scenario import Cluster
 
 T = TypeVar("T")
 
-SETTINGS = Settings.local(secret=format_key(b"a" * 32))
+SETTINGS = Settings.local(secret=b64encode(b"a" * 32).decode())
 """Issuing tokens requires a cluster secret."""
 
 PACKAGES = (

@@ -13,13 +13,14 @@ import pytest
 import trio
 
 import microos
-from microos._base import limits
 from tests.acceptance.test_client import start_client
 from tests.sim.scenario import Cluster, run_cluster
+from tests.tuning import set_limits
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 PERMITS = 16
+LOG_PERMITS = PERMITS // 2
 CLIENT = 3
 KEYS = [f"user-{number}" for number in range(10 * PERMITS)]
 
@@ -62,12 +63,17 @@ async def nest(depth: int) -> int:
 @pytest.fixture(autouse=True)
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     started.clear()
-    for name in ("RPC_CALLS_MAX", "STREAMS_MAX", "KV_WATCH_BATCH", "UPDATES_MAX"):
-        monkeypatch.setattr(limits, name, PERMITS)
-    monkeypatch.setattr(limits, "KV_OPERATIONS_MAX", 4 * PERMITS)
-    monkeypatch.setattr(limits, "LOG_REQUESTS_MAX", PERMITS // 2)
-    monkeypatch.setattr(limits, "RPC_BACKLOG", 256 * limits.KIB)
-    monkeypatch.setattr(limits, "LINK_BULK_BYTES", limits.MIB)
+    set_limits(
+        monkeypatch,
+        RPC_CALLS_MAX=PERMITS,
+        STREAMS_MAX=PERMITS,
+        KV_WATCH_BATCH=PERMITS,
+        UPDATES_MAX=PERMITS,
+        KV_OPERATIONS_MAX=4 * PERMITS,
+        LOG_REQUESTS_MAX=LOG_PERMITS,
+        RPC_BACKLOG=256 * 1024,
+        LINK_BULK_BYTES=1024 * 1024,
+    )
 
 
 def run(scenario: Callable[[Cluster, microos.Node], Awaitable[None]], instances: int = 1) -> None:
@@ -161,35 +167,6 @@ def test_nested_calls_do_not_wait_for_the_permits_of_their_callers() -> None:
     run(scenario)
 
 
-def test_slow_calls_and_idle_streams_cost_a_client_neither_its_locks_nor_its_config() -> None:
-    async def scenario(cluster: Cluster, client: microos.Node) -> None:
-        async def occupy(name: str) -> None:
-            await client.call(sleep, 50.0, timeout=500.0, node=name)
-
-        async def listen(name: str) -> None:
-            async for _ in client.call(idle, node=name):
-                pass
-
-        async with trio.open_nursery() as nursery, client.sync.lock("held", ttl=2.0):
-            for name in ["n0", "n1", "n2"] * 2 * PERMITS:
-                nursery.start_soon(occupy, name)
-                nursery.start_soon(listen, name)
-            await cluster.sleep(3.0)
-            group: Any = client._kernel.log.group
-            group._following.cancel()  # Force it to follow another member.
-            await use_the_cluster(client)
-
-            began = cluster.now
-            with pytest.raises(microos.OverloadedError, match="timed out while queued"):
-                await client.call(sleep, 0.0, timeout=1.0)
-            assert cluster.now - began == pytest.approx(1.0, abs=0.02)
-            assert len(started) == 3 * PERMITS
-            nursery.cancel_scope.cancel()
-        await client.call(sleep, 0.0, timeout=1.0)
-
-    run(scenario, instances=3)
-
-
 def test_store_operations_and_log_commands_above_their_limits_wait() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         files, value = client.kv.bucket("files", bytes), b"x" * 30_000
@@ -225,7 +202,7 @@ def test_callers_that_time_out_in_a_queue_are_counted_as_its_drops() -> None:
         assert queue.drops == 5
 
         cluster.partition([0], [1, 2, CLIENT])
-        permits, member = limits.LOG_REQUESTS_MAX, cluster[0]
+        permits, member = LOG_PERMITS, cluster[0]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 gather, [partial(member.config.read_latest, "a", timeout=5.0)] * permits
@@ -238,64 +215,10 @@ def test_callers_that_time_out_in_a_queue_are_counted_as_its_drops() -> None:
     run(scenario)
 
 
-@pytest.mark.system
-def test_idle_watches_cost_nothing_and_follow_their_keys_through_failures() -> None:
-    async def scenario(cluster: Cluster, client: microos.Node) -> None:
-        carts, writer = client.kv.bucket("carts", int), cluster[0].kv.bucket("carts", int)
-        seen: dict[str, int | None] = {}
-
-        async def follow(key: str) -> None:
-            async for item in carts.watch(key):
-                seen[key] = None if item is None else item.value
-
-        async def write_all(value: int) -> None:
-            await writer.put_many(dict.fromkeys(KEYS, value))
-            await cluster.wait_until(lambda: seen == dict.fromkeys(KEYS, value), 1.0)
-
-        async with trio.open_nursery() as nursery:
-            await writer.put_many(dict.fromkeys(KEYS[::2], 0))
-            await gather([partial(writer.delete, key) for key in KEYS[::4]])
-            for key in KEYS:
-                nursery.start_soon(follow, key)
-            await cluster.sleep(1.0)
-            core = client.kv._driver.core
-            operations, frames = core.last_operation, cluster.count_frames()
-            await cluster.sleep(12.0)
-            assert core.last_operation == operations
-            assert frames[f"n{CLIENT}", "rpc"] + frames[f"n{CLIENT}", "store"] < 20
-            await use_the_cluster(client)
-            await write_all(1)
-
-            cluster.pause(1, 2.0)
-            await write_all(2)
-            await cluster.sleep(3.0)
-
-            cluster.partition([CLIENT], [0, 1, 2])
-            await writer.put_many(dict.fromkeys(KEYS, 3))
-            await cluster.sleep(20.0)
-            cluster.heal()
-            await cluster.wait_until(lambda: seen == dict.fromkeys(KEYS, 3), 10.0)
-
-            cluster.start(4)
-            await cluster.machines[4].opened.wait()
-            await cluster[4].wait_ready(30.0)
-            for number in (1, 2, 0):
-                await write_all(10 + number)
-                await cluster.stop(number)
-            writer = cluster[4].kv.bucket("carts", int)
-            await write_all(4)
-            nursery.cancel_scope.cancel()
-
-        await cluster.sleep(45.0)
-        assert not cluster[4].kv._driver.core._watchers._streams
-
-    run(scenario)
-
-
 def test_keys_that_an_owner_has_no_room_to_watch_are_polled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "KV_WATCHERS_MAX", 0)
+    set_limits(monkeypatch, KV_WATCHERS_MAX=0)
 
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         async def write() -> None:

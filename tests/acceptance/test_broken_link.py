@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
+from typing import get_args
 
 import pytest
 import trio
 
 import microos
-from microos.testing._sim.network import BREAKAGES, LinkFault
+from microos.testing import LinkFault
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -37,8 +38,9 @@ async def start_node(cluster: Cluster, role: str) -> int:
 
 
 def followed(cluster: Cluster, number: int) -> int:
-    node_id = cluster[number]._kernel.log.followed
-    return next(m.number for m in cluster.machines if m.node is not None and m.node.id == node_id)
+    member = cluster.followed(number)
+    assert member is not None
+    return member
 
 
 def cases() -> list[object]:
@@ -54,7 +56,7 @@ def cases() -> list[object]:
             ("observer", "leader"),
             ("follower", "leader"),
         ]
-        for how in BREAKAGES
+        for how in get_args(LinkFault)
     ]
 
 
@@ -132,7 +134,7 @@ def test_a_member_that_misses_the_first_ring_catches_up_within_seconds() -> None
         await cluster.ready()
         leader = cluster.leader()
         member = (leader + 1) % 3
-        assert not cluster[member]._kernel.ring.current()[0].revision
+        assert not (await cluster.ask(member, "ring"))["revision"]
 
         # The link stays broken, but the third voter becomes the leader.
         cluster.partition([member], [leader])

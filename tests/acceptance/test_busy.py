@@ -11,9 +11,8 @@ import pytest
 import trio
 
 import microos
-from microos._net.resumption import IDLE_BEFORE_KEEPALIVE, KEEPALIVE_WAIT
+from microos import Service
 from microos.errors import NoMemberError, UncertainError
-from microos.service._service import Service
 from tests.acceptance.test_client import start_client
 from tests.acceptance.work import names
 from tests.sim.scenario import Cluster, run_cluster
@@ -21,7 +20,10 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 CALLER, CALLEE, SPARE = 2, 3, 1
-PAUSE = 3 * (IDLE_BEFORE_KEEPALIVE + KEEPALIVE_WAIT)
+SILENCE_MAX = 15.0
+"""Seconds of silence after which a connection counts as lost."""
+
+PAUSE = 3 * SILENCE_MAX
 
 
 class Solver:
@@ -124,8 +126,7 @@ def test_calls_that_waited_for_a_paused_callee_get_only_the_time_that_is_left(cl
 
     @service.rpc
     async def charge(timeout: float, padding: bytes) -> None:
-        clock = microos.current_node()._kernel.runtime.clock
-        remaining[timeout] = microos.current_call().deadline - clock.now()
+        remaining[timeout] = microos.current_call().deadline - cluster.monotonic_clock(CALLEE)
 
     async def scenario(cluster: Cluster) -> None:
         async def call(timeout: float, size: int) -> None:
@@ -144,7 +145,8 @@ def test_calls_that_waited_for_a_paused_callee_get_only_the_time_that_is_left(cl
 
         assert remaining == pytest.approx({30.0: 10.0, 40.0: 20.0}, abs=0.5)
 
-    run_cluster(scenario, 4, seeds=2, first=2, services=lambda n: [service] * (n == CALLEE))
+    cluster = Cluster(4, seeds=2, first=2, services=lambda n: [service] * (n == CALLEE))
+    cluster.run(scenario)
 
 
 def test_a_dead_verdict_fails_over_idempotent_calls_and_streams() -> None:
@@ -188,9 +190,7 @@ def test_a_stream_without_a_deadline_ends_when_a_paused_host_vanishes(lost: int)
             cluster.partition([lost], [n for n in range(4) if n != lost])
 
             survivor = CALLER + CALLEE - lost
-            await cluster.wait_until(
-                lambda: survivor in solver.ended, IDLE_BEFORE_KEEPALIVE + KEEPALIVE_WAIT
-            )
+            await cluster.wait_until(lambda: survivor in solver.ended, SILENCE_MAX)
             nursery.cancel_scope.cancel()
 
     run_cluster(scenario, 4, seeds=2, first=2, services=solver)

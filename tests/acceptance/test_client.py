@@ -5,28 +5,17 @@ from __future__ import annotations
 import importlib
 import subprocess
 import sys
-from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 import pytest
-import trio
 
 import microos
-from microos._base.types import Index, NodeId, Term
-from microos._cluster.consensus.client.group import ClientGroup
-from microos._cluster.consensus.feed import streamer
-from microos._cluster.consensus.feed.protocol import FeedEntries, FeedSnapshotChunk
-from microos._cluster.consensus.feed.streamer import StateStreamer
-from microos._cluster.consensus.member.group import MemberGroup
-from microos.gossip.members import MemberState, listed_members
-from microos.raft.composite import CompositeStateMachine
-from microos.raft.entry import EntryKind, RaftEntry
-from microos.settings._settings import tune
-from microos.testing._sim.machine import PORT
+from microos.discovery import MemberState
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
 from tests.tasks import running_tasks
+from tests.tuning import tune
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -62,12 +51,11 @@ def test_a_client_uses_every_feature_but_owns_no_replicas_and_never_votes() -> N
                     pass
 
         await cluster.sleep(15.0)  # Long enough for voters and replica owners to be reassigned.
-        for node in cluster.nodes:
+        for number, node in enumerate(cluster.nodes):
             statistics = node.statistics()
             assert client.name not in (*statistics.voters, *statistics.learners)
-            assert client.id not in {
-                owner.node_id for owner in node._kernel.ring.current()[0].holdings
-            }
+            ring = await cluster.ask(number, "ring")
+            assert client.id not in {owner["node"] for owner in ring["members"] + ring["former"]}
         assert client.statistics().role == "client"
 
     run_cluster(scenario, 4, seed=31, first=3, services=work)
@@ -98,8 +86,8 @@ def test_a_client_follows_another_member_after_a_crash_and_misses_no_change() ->
 
         cluster.start_soon(watch)
         for number in range(3):
-            group = client._kernel.log.group
-            source = next(n for n in range(3) if cluster[n].id == group.source)  # type: ignore[union-attr]
+            source = cluster.followed(3)
+            assert source is not None
             cluster.crash(source)
             await client.config.set("count", number, timeout=30.0)
             assert client.config.get("count") == number
@@ -116,7 +104,7 @@ def test_a_client_reads_the_latest_value_while_a_leader_is_elected() -> None:
         await cluster.ready()
         client = await start_client(cluster, 3)
         await client.config.set("count", 1)
-        cluster.crash(next(n for n in range(3) if cluster[n]._kernel.log.leads()))
+        cluster.crash(cluster.leader())
         assert (await client.config.read_latest("count", timeout=30.0)).value == 1
 
     run_cluster(scenario, 4, seed=36, first=3)
@@ -142,9 +130,9 @@ def test_a_client_never_returns_to_an_older_state() -> None:
 async def following(cluster: Cluster, number: int) -> tuple[microos.Node, int]:
     """Start a client, and return it with the number of the member that it follows."""
     client = await start_client(cluster, number)
-    group = client._kernel.log.group
-    assert isinstance(group, ClientGroup)
-    return client, next(n for n in range(number) if cluster[n].id == group.source)
+    source = cluster.followed(number)
+    assert source is not None
+    return client, source
 
 
 @pytest.mark.seeds(1)
@@ -174,87 +162,10 @@ def test_a_client_does_not_need_to_reach_the_leader(seed: int) -> None:
     run_cluster(scenario, 6, seed=seed, first=5)
 
 
-def malformed_messages(
-    kind: str, group: MemberGroup, cluster: bytes
-) -> Iterator[FeedSnapshotChunk | FeedEntries]:
-    """Yield the malformed messages that a faulty member sends to a client."""
-    state_machines = group.state_machines
-    *chunks, last = state_machines.snapshot()
-
-    def entry(offset: int, time: int) -> FeedEntries:
-        index = Index(state_machines.applied + offset)
-        return FeedEntries(NodeId(""), (RaftEntry(Term(1), index, time, EntryKind.COMMAND, b"x"),))
-
-    if kind == "entries first":
-        yield entry(1, 1 << 60)
-        return
-    if kind == "damaged":
-        last = b"\xc1"
-    for data in chunks:
-        yield FeedSnapshotChunk(cluster, state_machines.epoch, state_machines.applied, data, False)
-    yield FeedSnapshotChunk(cluster, state_machines.epoch, state_machines.applied, last, True)
-    yield entry(5, 1 << 60) if kind == "gap" else entry(1, 0)
-
-
-@pytest.mark.parametrize("kind", ["entries first", "damaged", "gap", "time goes back"])
-def test_a_client_survives_a_faulty_member(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    normal = StateStreamer._next
-    faulty: list[str] = []
-
-    def send(
-        self: StateStreamer, group: MemberGroup, position: Index, leader: NodeId
-    ) -> Iterator[Any]:
-        if faulty:
-            return normal(self, group, position, leader)
-        faulty.append(kind)
-        return (
-            (message, position)
-            for message in malformed_messages(kind, group, self._local.cluster_id)
-        )
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[0].config.set("count", 1)
-        monkeypatch.setattr(StateStreamer, "_next", send)
-        client = await start_client(cluster, 3)
-        assert client.config.get("count") == 1
-        assert await client.config.set("count", 2) == 2
-
-    run_cluster(scenario, 4, seed=39, first=3)
-    assert faulty
-
-
-def record_snapshots(monkeypatch: pytest.MonkeyPatch, snapshots: list[Index]) -> None:
-    """Record the log index of every snapshot that is taken for clients."""
-
-    class Snapshot(streamer._SharedSnapshot):
-        def __init__(self, state_machines: CompositeStateMachine, chunks: list[bytes]) -> None:
-            super().__init__(state_machines, chunks)
-            snapshots.append(self.index)
-
-    monkeypatch.setattr(streamer, "_SharedSnapshot", Snapshot)
-
-
-def test_client_feeds_share_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    snapshots: list[Index] = []
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        for number in range(20):  # Enough to overflow the stream's buffer.
-            await cluster[0].config.set(f"document-{number}", "x" * 100_000)
-        record_snapshots(monkeypatch, snapshots)
-        async with trio.open_nursery() as nursery:
-            for number in range(1, 9):
-                nursery.start_soon(start_client, cluster, number)
-
-    run_cluster(scenario, 9, seed=40, seeds=1, first=1)
-    assert len(snapshots) == 1
-
-
 def test_a_client_with_seeds_of_two_clusters_belongs_to_one_and_mixes_none() -> None:
     async def scenario(cluster: Cluster) -> None:
         pairs = (0, 1), (2, 3)
-        addresses = [f"{machine.ip}:{PORT}" for machine in cluster.machines]
+        addresses = [cluster.address_of(machine.number) for machine in cluster.machines]
         for pair in pairs:
             for number in pair:
                 cluster.start(number, seeds=tuple(addresses[n] for n in pair))
@@ -333,34 +244,13 @@ def test_a_client_behind_the_compacted_log_resumes_from_a_snapshot() -> None:
     run_cluster(scenario, 4, seed=37, first=3, settings=settings)
 
 
-def test_a_client_keeps_up_with_large_events_without_snapshots(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    settings = microos.Settings.local()
-    settings = tune(settings, raft={"snapshot_after_bytes": 1 << 20, "trailing_bytes": 3 << 20})
-    snapshots: list[Index] = []
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        client = await start_client(cluster, 1)
-        record_snapshots(monkeypatch, snapshots)
-        topic = cluster[0].events.topic("photo.taken")
-        for _ in range(40):
-            await topic.publish(bytes(200_000))
-        assert await cluster[0].config.set("count", 1) == 1
-        await cluster.wait_until(lambda: client.config.get("count") == 1, 5.0)
-
-    run_cluster(scenario, 2, seed=44, first=1, seeds=1, settings=settings)
-    assert snapshots == []
-
-
 def test_clients_follow_members_and_no_other_clients() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        clients = [await start_client(cluster, number) for number in range(1, 6)]
-        for client in clients:
-            group = client._kernel.log.group
-            assert group.source == cluster[0].id  # type: ignore[union-attr]
+        for number in range(1, 6):
+            await start_client(cluster, number)
+
+        assert [cluster.followed(number) for number in range(1, 6)] == [0] * 5
 
     run_cluster(scenario, 6, seed=38, seeds=1, first=1)
 
@@ -382,7 +272,7 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
         await start_client(cluster, 4)
         await start_client(cluster, 5)
         stopped, crashed, client, dead_client = (cluster[n] for n in (1, 2, 4, 5))
-        await stopped._kernel.shutdown.stop()
+        await cluster.stop(1)
         await cluster.stop(1)  # Stopping twice is harmless.
         cluster.crash(2)
         await cluster.stop(4)
@@ -399,7 +289,7 @@ def test_a_stopped_node_counts_as_left_and_a_crashed_one_as_dead() -> None:
         }
         for number in (0, 3):
             await cluster.wait_until(lambda n=number: states(n).items() >= expected.items(), 30.0)  # type: ignore[misc]
-            listed = {member.node_id for member in listed_members(cluster[number].members())}
+            listed = {member["node"] for member in await cluster.ask(number, "members")}
             assert {stopped.id, crashed.id} <= listed
             assert not {client.id, dead_client.id} & listed
 

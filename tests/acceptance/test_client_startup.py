@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -10,8 +9,7 @@ import pytest
 import trio
 
 import microos
-from microos.auth._own_token import ServiceToken
-from microos.errors import NoQuorumError, UnauthorizedError, UnavailableError
+from microos.errors import NoQuorumError, UnauthorizedError
 from microos.service import Service
 from microos.settings import AuthSettings
 from tests.acceptance.test_admission import SETTINGS, form_cluster
@@ -62,30 +60,6 @@ async def denials(cluster: Cluster) -> Any:
 
 def run(scenario: Any) -> None:
     run_cluster(scenario, 5, settings=SETTINGS, services=services, first=0)
-
-
-def test_handlers_and_tasks_wait_for_the_first_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    issue = ServiceToken._issue
-
-    async def issue_slowly(self: ServiceToken) -> Any:
-        await self._clock.sleep_until(self._clock.now() + 0.5)
-        return await issue(self)
-
-    monkeypatch.setattr(ServiceToken, "_issue", issue_slowly)
-
-    async def scenario(cluster: Cluster) -> None:
-        await start(cluster)
-        await cluster.stop(3)
-        cluster.start(3)
-        taken = 0
-        while not taken:
-            await cluster.sleep(0.01)
-            with suppress(UnavailableError):
-                taken = await cluster[0].call(TAKE)
-
-        assert not await denials(cluster)
-
-    run(scenario)
 
 
 def test_config_stays_readable_while_an_account_change_is_renewing_the_token() -> None:

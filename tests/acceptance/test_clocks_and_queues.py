@@ -9,18 +9,14 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos._base import limits
-from microos._base.hashing import label_hash
-from microos._base.types import parse_address
-from microos._net import wire
 from microos.errors import LeaseLostError
-from microos.gossip.diagnostics import MemberDied, MemberSuspected
-from microos.raft.diagnostics import BecameLeader
 from microos.settings import Settings
 from tests.admin.messages import Request
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+UPHEAVALS = ("gossip.died", "gossip.suspected", "raft.became_leader")
 
 HOUR = 3600.0
 
@@ -48,7 +44,8 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
             ]
             terms = [node.statistics().raft_term for node in cluster.nodes]
             leader, token = cluster.leader(), cluster[2].sync.owner("ledger")
-            started = cluster.now
+            upheavals = cluster.logged(*UPHEAVALS)
+            assert upheavals, "the first election is logged"
             versions: list[int] = []
             for number in range(5):
                 cluster.shift_wall_clock(number, HOUR if number % 2 else -HOUR)
@@ -62,12 +59,7 @@ def test_wall_clock_jump_of_an_hour_has_no_effect() -> None:
         assert [node.statistics().raft_term for node in cluster.nodes] == terms
         for node, members in zip(cluster.nodes, before, strict=True):
             assert {m.node_id: (m.state, m.incarnation) for m in node.members()} == members
-        wrong = [
-            n
-            for n in cluster.notes
-            if isinstance(n.what, MemberDied | MemberSuspected | BecameLeader)
-        ]
-        assert [n for n in wrong if n.at > started] == []
+        assert cluster.logged(*UPHEAVALS) == upheavals
 
     run_cluster(scenario, seed=6)
 
@@ -142,10 +134,8 @@ def test_consumer_stalled_for_an_hour_overfills_no_queue() -> None:
 
     async def stall_in_control(cluster: Cluster) -> None:
         """Watch a path on node 1 over a control connection, without ever reading from it."""
-        stream = await cluster.outside_host().dial(parse_address(cluster[1].address))
-        ask = Request(1, "config.watch", HOUR, {"path": "limits"})
-        label = label_hash(cluster.settings.cluster)
-        await stream.send_all(wire.pack_preface(label, wire.FLAG_CONTROL) + bytes(ask))
+        stream = await cluster.dial_control(1)
+        await stream.send_all(bytes(Request(1, "config.watch", HOUR, {"path": "limits"})))
         await cluster.sleep(HOUR)
 
     async def scenario(cluster: Cluster) -> None:
@@ -198,7 +188,7 @@ def test_statistics_list_every_queue_with_bound_policy_and_drops() -> None:
         }  # fmt: skip
         assert queues["config.watches"].size == 1
         assert queues["discovery.watches"].bound == 1
-        assert queues["links.n1"].bound == limits.LINK_OUTBOX_FRAMES
+        assert queues["links.n1"].bound == 4096
         for queue in queues.values():
             assert 0 <= queue.size <= queue.bound
             assert queue.policy in ("wait", "reject", "drop_newest", "drop_oldest", "latest")

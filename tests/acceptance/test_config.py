@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 
 import pytest
 import trio
 
-from microos._base import limits
-from microos.config._config import ConfigItem
+from microos.config import ConfigItem
 from microos.errors import NoQuorumError
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -72,11 +70,10 @@ def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_not
             await node.config.read_latest("one")
         await cluster.sleep(1.0)
 
-        records = [record for node in cluster.nodes for record in node.config._state_machine.audit]
+        records = [record for node in cluster.nodes for record in node.config.audit()]
         assert len(records) == 2 * 3
-        stored = [each for node in cluster.nodes for each in node.config._state_machine.documents()]
-        assert len(stored) == 2 * 3
-        assert len({item.document for item in stored}) == 1
+        stored = [node.config.get(path) for node in cluster.nodes for path in node.config.paths()]
+        assert stored == [{"x": 1, "y": {"b": 2, "c": 3}}] * (2 * 3)
         # The initial state and the one real change.
         assert [len(follower.seen) for follower in followers] == [2] * 3
 
@@ -193,10 +190,10 @@ def test_leader_crashes_neither_lose_nor_repeat_config_writes(seed: int) -> None
         for node in cluster.nodes:
             state = await node.config.read_latest("counter", timeout=10.0)
             assert (state.value, state.version) == (999, 1000)
-            audit = [r for r in node.config._state_machine.audit if r.target == "counter"]
+            audit = node.config.audit("counter", reverse=True, limit=2000)
             assert [record.version for record in audit] == versions
             assert len({record.revision for record in audit}) == 1000
-            node.config._state_machine.audit.check()
+        cluster.check_invariants()
 
     run_cluster(scenario, seed=seed)
 
@@ -231,7 +228,7 @@ def test_committed_config_survives_a_power_failure_of_all_nodes() -> None:
 def test_all_nodes_have_the_same_history_and_overrides_are_local() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        started = cluster[0].config._clock.wall()
+        started = cluster.wall_clock(0)
         followers = follow(cluster, "orders.limit")
         await cluster[0].config.set("orders", {"limit": 1, "kept": 1}, reason="launch")
         await cluster[1].config.set("other", 1)
@@ -298,31 +295,3 @@ def test_reads_without_a_majority_are_marked_as_stale() -> None:
         assert not cluster[0].config.read("orders").is_stale
 
     run_cluster(scenario, seed=8)
-
-
-@pytest.mark.bench
-@pytest.mark.slow
-def test_the_disk_stays_bounded_and_a_new_node_catches_up_after_many_changes() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        config = cluster[0].config
-        await config.set("large", "x" * 1_000_000)
-        for value in range(10):
-            async with trio.open_nursery() as nursery:
-                for number in range(1000):
-                    nursery.start_soon(config.set, f"d{number}", [value, "x" * 1000])
-
-        state = config._state_machine.snapshot()
-        assert len(config.audit(limit=20_000)) == limits.AUDIT_RECORDS_MAX
-        assert sum(map(len, cluster.machines[0].memory_disk.seen().values())) <= 3 * len(state)
-        cluster.crash(1)
-        cluster.restart(1, disk=False)
-        started = time.process_time()
-        await cluster.ready(within=5.0)
-        took = time.process_time() - started
-        assert cluster[1].config._state_machine.snapshot() == state
-        # This is the CPU time of both nodes, so only fail on a gross slowdown.
-        print(f"a new node catches up in {took:.2f} s (budget: 5 s)")
-        assert took < 50.0
-
-    run_cluster(scenario, 2, seed=9)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from base64 import b64encode
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
@@ -10,10 +11,8 @@ from typing import Any
 import pytest
 import trio
 
-from microos._base import limits
-from microos._security.keyring import format_key
-from microos.db import _backend as backend
-from microos.db._backend import RowQuery
+from microos import middleware
+from microos.db import RowQuery
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -24,11 +23,11 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router._middleware import middleware
-from microos.service._serving import HandlerCall, Proceed
+from microos.service import HandlerCall
 from microos.settings import Settings
-from tests.db.shared import SERVERS, Server
+from tests.db.shared import SERVERS, Server, register_backend
 from tests.sim.scenario import Cluster, run_cluster
+from tests.tuning import set_limits
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -43,7 +42,7 @@ class Order:
 @pytest.fixture(autouse=True)
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     """A database server that every node can reach at `shared://NODE@bar`."""
-    monkeypatch.setitem(backend.BUILTIN_BACKENDS, "shared", "tests.db.shared:Connection")
+    register_backend(monkeypatch)
     server = SERVERS["bar"] = Server()
     yield server
     SERVERS.clear()
@@ -67,7 +66,7 @@ def test_a_node_uses_two_databases_that_others_serve() -> None:
     rejections: dict[str, MicroosError] = {}
 
     @middleware("handler")
-    async def reject(call: HandlerCall, proceed: Proceed) -> Any:
+    async def reject(call: HandlerCall, proceed: Callable[[HandlerCall], Awaitable[Any]]) -> Any:
         if call.endpoint in rejections:
             raise rejections[call.endpoint]
         return await proceed(call)
@@ -162,7 +161,7 @@ def test_calls_use_another_node_after_a_crash_or_a_lost_connection(server: Serve
         for total in range(10):
             await orders.put("o", Order("ann", total))
         await known(cluster, "bar", 2)
-        assert cluster[1]._features.health_reports.readiness().reason == ""
+        assert (await cluster.ask(1, "status"))["readiness"] == "passing"
         server.cut_off.add("n2")
         with pytest.raises(UnavailableError, match=r"database 'bar': cannot connect"):
             await orders.read("o")
@@ -288,13 +287,13 @@ def test_a_password_is_rotated_without_a_restart_and_never_revealed(server: Serv
             lambda: [s.health for s in cluster[1].db.all()] == ["critical"], 30.0, "it is critical"
         )
 
-    run_cluster(scenario, 2, seed=5, settings=Settings.local(secret=format_key(bytes(32))))
+    run_cluster(scenario, 2, seed=5, settings=Settings.local(secret=b64encode(bytes(32)).decode()))
 
 
 def test_a_topic_at_its_quota_does_not_delay_the_events_of_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "DB_PAGE_MAX", 3)
+    set_limits(monkeypatch, DB_PAGE_MAX=3)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -363,7 +362,6 @@ def test_events_are_committed_with_their_record_and_published_once(server: Serve
         await known(cluster, "bar", 0, 1)
         node = cluster[2]
         orders = node.db.table("orders", Order, database="bar")
-        outbox = server.rows._rows
         written: list[tuple[str, int]] = []
 
         async def write(first: int) -> None:
@@ -389,14 +387,14 @@ def test_events_are_committed_with_their_record_and_published_once(server: Serve
         await write(0)
         while len(await published()) < len(written):
             await cluster.sleep(0.5)
-        assert len(outbox["microos_outbox"]) == len(written)
+        assert server.count("microos_outbox") == len(written)
         server.deletes = True
         await write(20)
         while (leader := node.sync.leader_of("db.bar.outbox")) is None:
             await cluster.sleep(0.1)
         cluster.crash(int(leader.node[1:]))
         await write(40)
-        while outbox["microos_outbox"]:
+        while server.count("microos_outbox"):
             await cluster.sleep(0.5)
 
         found = await published()

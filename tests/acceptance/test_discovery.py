@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from microos.gossip.members import MemberState
+from microos.discovery import MemberState
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]

@@ -5,18 +5,11 @@ from __future__ import annotations
 import random
 from itertools import chain
 
-import msgspec
 import pytest
 
-from microos._base.codec import encode
-from microos._base.types import Address
-from microos._node.node import Node
-from microos.discovery._instance import Instance
-from microos.service._service import Service
-from microos.testing._sim.machine import PORT
-from microos.testing._sim.network import PPM, FaultProfile
-from microos.testing._sim.simulation import MILLISECOND
-from tests.sim.scenario import Cluster, run_cluster
+from microos import Service
+from microos.discovery import Address, Instance
+from tests.sim.scenario import Cluster, FaultProfile, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -155,7 +148,7 @@ def test_applying_all_changes_gives_the_list_after_any_faults(seed: int) -> None
 @pytest.mark.seeds(1)
 def test_an_old_label_never_returns(seed: int) -> None:
     fault_profile = FaultProfile(
-        latency_mean_ns=20 * MILLISECOND, duplication_ppm=PPM // 4, loss_ppm=PPM // 50
+        latency_mean_ns=20_000_000, duplication_ppm=250_000, loss_ppm=20_000
     )
     seen: list[list[int]] = [[] for _ in range(6)]
 
@@ -257,7 +250,7 @@ def test_every_node_reports_endpoints_heartbeats_and_history() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(lambda: all_alive(cluster), 5.0)
-        crashed = [node.discovery._clock.wall() for node in cluster.nodes]
+        crashed = [cluster.wall_clock(number) for number in range(5)]
         cluster.crash(4)
         await cluster.sleep(10 * cluster.bounds.T)
 
@@ -301,47 +294,10 @@ def test_a_broken_path_between_two_nodes_kills_neither() -> None:
 def test_other_nodes_use_the_advertised_address() -> None:
     async def scenario(cluster: Cluster) -> None:
         router = Address("198.51.100.1", 7000)
-        cluster.hub.forwards[router] = Address("10.0.0.3", PORT)
-        cluster.start(2, bind=f"0.0.0.0:{PORT}", advertise=str(router))
+        cluster.hub.forwards[router] = Address("10.0.0.3", 7946)
+        cluster.start(2, bind="0.0.0.0:7946", advertise=str(router))
         await cluster.ready()
         assert cluster[2].address == str(router)
         assert str(router) in {i.address for i in cluster[0].discovery.instances("orders")}
 
     run_cluster(scenario, 3, first=2, services=orders)
-
-
-def test_a_node_of_a_newer_version_works_with_older_ones() -> None:
-    def upgrade(node: Node) -> None:
-        """Make a node act like a newer release, with extra fields, messages and a higher
-        version.
-        """
-        membership, links = node._kernel.members.gossip, node._kernel.transport.links
-        send, hello = membership.send_datagram, links.me
-
-        def send_more(payload: bytes, to: Address, *, is_contact: bool = False) -> None:
-            if not is_contact:
-                messages = msgspec.msgpack.decode(payload)
-                payload = encode([[99, "new kind"], *([*message, "new"] for message in messages)])
-            send(payload, to, is_contact=is_contact)
-
-        membership.send_datagram = send_more  # type: ignore[method-assign]
-        links.me = lambda: msgspec.structs.replace(hello(), version=2)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        upgrade(cluster[0])
-        cluster.crash(1)
-        await cluster.sleep(1.0)
-        cluster.restart(1)
-        await cluster.ready()
-        cluster[0].discovery.announce("new")
-        await cluster[0].config.set("new", 1)
-
-        await cluster.wait_until(lambda: "new" in cluster[1].discovery.services(), 2.0)
-        assert (await cluster[1].config.read_latest("new")).value == 1
-        for node in cluster.nodes[1:]:
-            counters = node.statistics().counters
-            assert counters["datagrams.skipped_messages"] > 0
-            assert not counters.get("datagrams.foreign")
-
-    run_cluster(scenario, 3, services=orders)

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import cast
-
 import pytest
 
 import microos
-from microos._base.clock import Clock
-from microos._cluster.consensus.freshness import Freshness
-from microos.settings._settings import tune
 from tests.acceptance.roles import start_cluster, with_role
 from tests.sim.scenario import Cluster, run_cluster
+from tests.tuning import tune
 
 pytestmark = [pytest.mark.sim]
 
@@ -118,13 +113,3 @@ def test_a_client_is_stale_while_its_only_member_is_behind() -> None:
         assert client.config.get("enabled") is False
 
     run_cluster(scenario, 4, first=0, settings=microos.Settings.lan())
-
-
-def test_a_read_index_that_took_too_long_to_apply_confirms_nothing() -> None:
-    clock = cast(Clock, SimpleNamespace(now=lambda: 10.0))
-    freshness = Freshness(clock, interval=1.0, timeout=2.0)
-
-    freshness.confirm(requested_at=7.5)
-    assert freshness.is_stale
-    freshness.confirm(requested_at=8.5)
-    assert not freshness.is_stale

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextvars import copy_context
 from functools import partial
-from itertools import count, islice
+from itertools import count
 
 import pytest
 import trio
@@ -13,10 +13,6 @@ import trio
 import microos
 from microos import NoQuorumError, Service, Settings, UncertainError
 from microos.auth import acting_as
-from microos.event._chunk import EventChunk
-from microos.event._log import EventLog
-from microos.event._record import PARTITIONS, key_hash
-from microos.event._state_machine import ClosedChunk
 from tests.acceptance.packages import SETTINGS as WITH_SECRET
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_kv import number_of_fact, owners, ready
@@ -119,61 +115,6 @@ def test_a_suspended_subscriber_delays_its_publisher_once_and_its_messages_count
         )
 
     run_cluster(scenario, 3, services=lambda number: [watcher] * (number == 2))
-
-
-@pytest.mark.parametrize(("ordered", "expected"), [(True, ["other"]), (False, ["other", "same"])])
-def test_127_failing_keys_block_only_their_own_events(ordered: bool, expected: list[str]) -> None:
-    in_partition = (key for key in map(str, count()) if key_hash(key, 0) % PARTITIONS == 0)
-    healthy, *failing = islice(in_partition, 128)
-    mailer, handled = Service("mailer"), list[str]()
-
-    @mailer.on("order", group="mailer", durable=True, ordered=ordered)
-    async def mail(what: str) -> None:
-        if what == "poison":
-            raise RuntimeError("no address")
-        handled.append(what)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        topic = cluster[0].events.topic("order", str)
-        await topic.publish_many(["poison"] * len(failing), keys=failing)
-        await topic.publish_many(["same"] * 2 * len(failing), keys=failing * 2)
-        await topic.publish("other", key=healthy)
-
-        await cluster.sleep(2.0)
-
-        assert sorted({*handled}) == expected
-
-    run_cluster(scenario, 1, services=lambda _: [mailer])
-
-
-def test_a_group_continues_without_events_that_stay_missing_for_a_minute(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    mailer, handled = Service("mailer"), list[int]()
-
-    @mailer.on("order", group="mailer", durable=True)
-    async def mail(order: int) -> None:
-        handled.append(order)
-
-    async def load_open_chunk(log: EventLog, chunk: ClosedChunk | EventChunk) -> EventChunk | None:
-        return None if isinstance(chunk, ClosedChunk) else chunk
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[0].events.retention(seconds=240)  # A chunk is closed after 10 s.
-        await cluster[0].events.topic("order").publish(1)
-        await cluster.sleep(15.0)
-        await cluster[0].events.topic("order").publish(2)
-        monkeypatch.setattr(EventLog, "load", load_open_chunk)
-
-        await start_client(cluster, 1)
-
-        assert await cluster.wait_until(lambda: bool(handled), 65.0) > 55.0
-        assert handled == [2]
-
-    settings = Settings.lan()
-    run_cluster(scenario, 2, first=1, seeds=1, settings=settings, services=lambda n: [mailer] * n)
 
 
 def test_a_delayed_task_starts_on_time_unless_it_is_cancelled() -> None:

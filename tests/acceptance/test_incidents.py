@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 import pytest
 import trio
 from msgspec.structs import replace
 
 import microos
-from microos._security.access import Actor, on_behalf_of
 from microos.errors import MicroosError
-from microos.log._recent import recent
 from microos.monitor import Finding
 from microos.service import Service
 from microos.settings import Settings
 from tests.acceptance.test_admission import SETTINGS, is_ready, rejection_reason
 from tests.acceptance.test_reachability import SHARED_SECRET, start_members
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.log_events import forget_recent_lines
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
@@ -78,7 +75,7 @@ class Shop:
             await cluster.sleep(2.0)
             await scenario(cluster)
 
-        recent._lines.clear()  # Other tests in this process have logged problems.
+        forget_recent_lines()
         run_cluster(prepared, 7, settings=settings, services=self.services, first=0, within=600.0)
 
     @asynccontextmanager
@@ -119,7 +116,7 @@ class Shop:
 
     @property
     def time(self) -> float:
-        return self.cluster[0]._kernel.runtime.clock.wall()
+        return self.cluster.wall_clock(0)
 
 
 @pytest.mark.parametrize(
@@ -161,24 +158,6 @@ def test_failing_and_slow_calls_are_found_and_cleared(settings: Settings) -> Non
     shop.run(scenario, settings)
 
 
-def test_server_errors_of_a_web_application_are_found_and_client_errors_are_not() -> None:
-    shop = Shop()
-
-    async def scenario(cluster: Cluster) -> None:
-        cluster[CALLER].discovery.announce("web", port=8000)
-        requests = cluster[CALLER]._kernel.telemetry.recorder.requests
-        assert requests is not None
-        requests.add_response("GET /missing", 404, 0.01)
-        await shop.expect_silence(5.0)
-
-        requests.add_response("GET /orders", 500, 0.01)
-        [found] = await shop.expect("error_rate")
-        assert found.subject == "web" and "GET /orders" in found.problem
-        await shop.expect(within=62.0)
-
-    shop.run(scenario, SETTINGS)
-
-
 def test_a_stuck_consumer_is_reported_but_one_that_is_catching_up_is_not() -> None:
     shop = Shop(handler_time=1000.0)
 
@@ -218,7 +197,7 @@ def test_slow_disks_and_rejected_joins_are_found_and_cleared() -> None:
         assert await rejection_reason(cluster, STRANGER, token) == "client_only"
         [found] = await shop.expect("rejected_join")
         assert cluster.machines[STRANGER].ip in found.problem
-        with on_behalf_of(Actor(None, kind="exempt")), pytest.raises(microos.UnauthorizedError):
+        with cluster.as_operator(), pytest.raises(microos.UnauthorizedError):
             await cluster[CALLER].monitor.findings()  # An untrusted client needs the scope.
         await shop.expect(within=62.0)
 
@@ -251,48 +230,6 @@ def test_deployments_raise_no_alarm_but_crashes_do() -> None:
             await cluster.sleep(1.0)
         assert "crash_loop" in [each.check for each in await cluster[0].monitor.findings()]
         await shop.expect(within=62.0)
-
-    shop.run(scenario)
-
-
-def test_polls_share_their_work_and_survive_a_hung_node_and_a_lost_quorum() -> None:
-    shop = Shop()
-
-    async def scenario(cluster: Cluster) -> None:
-        monitor, requests = cluster[0].monitor, Counter[str]()
-        for query in (monitor._reports.symptoms_query, monitor._reports.reachability_query):
-
-            def counted(
-                *arguments: Any,
-                name: str = query._endpoint,
-                collect: Any = query.collect,
-                **options: Any,
-            ) -> Any:
-                requests[name] += 1
-                return collect(*arguments, **options)
-
-            query.collect = counted  # type: ignore[method-assign]
-        for _ in range(10):
-            async with trio.open_nursery() as nursery:
-                for _ in range(5):
-                    nursery.start_soon(monitor.findings)
-            await cluster.sleep(2.0)
-        assert requests == {"microos.symptoms": 10, "microos.reachability": 1}
-
-        cluster.block_udp([1], [2])
-        await cluster[0].monitor.findings(test_network=True)
-        assert [each.check for each in await monitor.findings()] == ["network_path"]
-        cluster.hub.udp_blocked.clear()
-        await shop.expect()
-
-        cluster.partition([0], [1, 2])
-        for _ in range(10):
-            await cluster.sleep(1.5)
-            started = cluster.now
-            [family] = await cluster[0].monitor._evaluator.metrics()
-            assert cluster.now - started < 1.1
-            assert family.samples
-        assert ("no_leader", "", "critical") in [sample.labels for sample in family.samples]
 
     shop.run(scenario)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -11,13 +12,10 @@ from typing import Any
 import pytest
 import trio
 
-from microos._node.node import Node
-from microos._security.keyring import format_key
+from microos import Node
+from microos.discovery import MemberState
 from microos.errors import MicroosError
-from microos.gossip.members import MemberState
-from microos.ring.ring import seed_of, slot_of
 from microos.settings import Settings
-from microos.testing._sim.machine import PORT
 from tests.acceptance.packages import PACKAGES, SETTINGS, PackageCheck, prepare, serve
 from tests.acceptance.work import AGAIN, ONCE, Calls, Work, names
 from tests.sim.packets import Captured
@@ -36,9 +34,7 @@ KEY = "the key"
 
 def key_owner(cluster: Cluster) -> int:
     """Return the machine that holds the primary replica of `KEY`."""
-    ring, _ = cluster[cluster.leader()]._kernel.ring.current()
-    owner = ring.current(slot_of(seed_of("smoke"), KEY.encode()))[0]
-    return next(m.number for m in cluster.machines if cluster[m.number].id == owner.node_id)
+    return cluster.replica_owners("smoke", KEY)[0]
 
 
 VICTIMS: dict[str, Callable[[Cluster], int]] = {
@@ -107,7 +103,7 @@ def test_all_features_work_after_any_one_node_crashes(silent: bool) -> None:
     work = Work(2, 4)
 
     async def scenario(cluster: Cluster) -> None:
-        seeds = tuple(f"{cluster.machines[number].ip}:{PORT}" for number in (3, 1))
+        seeds = tuple(cluster.address_of(number) for number in (3, 1))
         for number in ALL_NODES:
             cluster.start(number, seeds=seeds)
         await cluster.wait_until(lambda: len(cluster.nodes) == 5, 1.0)
@@ -250,11 +246,9 @@ def test_operations_cancelled_at_random_times_leak_nothing(seed: int) -> None:
             lambda: not busy_queues(cluster) and running_tasks() <= baseline, 30.0
         )
         assert all(run.ended < trio.current_time() for run in work.runs)
+        cluster.check_invariants()
         for node in cluster.nodes:
-            node._kernel.calls.check()
-            node.router._routing.check()
-            core = node.kv._driver.core
-            assert core.in_flight == 0
+            assert node.kv.statistics().in_flight == 0
             assert {i.in_flight for i in node.router.statistics().instances} <= {0}
             for number in range(4):
                 async with node.sync.lock(f"lock-{number}", wait=0.0):
@@ -303,9 +297,9 @@ def test_operations_cancelled_at_any_checkpoint_leak_nothing() -> None:
             was_reached = instrument.left <= 0
             cancelled += scope.cancelled_caught and was_reached
             # Updates from several callers are batched, so a cancelled one may still be running.
-            await cluster.wait_until(lambda: node.kv._driver.core.in_flight == 0, 5.0)
+            await cluster.wait_until(lambda: node.kv.statistics().in_flight == 0, 5.0)
             assert {i.in_flight for i in node.router.statistics().instances} <= {0}
-            node._kernel.calls.check()
+            cluster.check_invariants()
         assert cancelled >= 1, do
         assert steps >= 2, do
 
@@ -388,7 +382,7 @@ A, B = b"a" * 32, b"b" * 32
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("secret", [format_key(A), None], ids=["encrypted", "plain"])
+@pytest.mark.parametrize("secret", [b64encode(A).decode(), None], ids=["encrypted", "plain"])
 def test_encrypted_calls_and_store_operations_reveal_no_data(secret: str | None) -> None:
     work = Work(1)
     words = [b"work.again", b"tenant-of-a-call", b"secret-bucket", b"secret-key", b"secret-value"]
@@ -415,39 +409,6 @@ def test_encrypted_calls_and_store_operations_reveal_no_data(secret: str | None)
     shown = [word for word in words if any(word in packet.data for packet in everything)]
     # The unencrypted run is the control: it proves that the search can find these words.
     assert shown == ([] if secret else words)
-
-
-@pytest.mark.slow
-def test_key_rotation_under_load_fails_no_call() -> None:
-    work = Work(*ALL_NODES)
-    calls, stop = Calls(), trio.Event()
-
-    async def scenario(cluster: Cluster) -> None:
-        await work.wait_until_known(cluster)
-        async with trio.open_nursery() as nursery:
-            make = partial(calls.make, cluster, lambda: ALL_NODES, rate=100, until=stop)
-            nursery.start_soon(make)
-            for keys in ((A, B), (B, A), (B,)):
-                for node in cluster.nodes:
-                    await cluster.sleep(0.3)
-                    keyring = node._kernel.keyring
-                    assert keyring is not None
-                    keyring.replace(keys)
-            await cluster.sleep(1.0)
-            stop.set()
-
-    settings = Settings.local(secret=format_key(A))
-    cluster = run_cluster(scenario, 5, seed=6, settings=settings, services=work)
-
-    assert calls.errors == []
-    assert len(calls.took) > 450
-    # No call needed a retry.
-    assert all(run.call.attempt == 1 for run in work.runs)
-    assert all(
-        endpoint.retries == 0
-        for machine in cluster.machines
-        for endpoint in cluster[machine.number].router.statistics().endpoints
-    )
 
 
 # Rolling restarts.

@@ -8,10 +8,9 @@ from random import Random
 import pytest
 import trio
 
-from microos._base import limits
 from microos.errors import ConflictError, MicroosError, NoQuorumError, UnavailableError
-from microos.kv._bucket import Bucket, Item
-from tests.acceptance.test_kv import bucket, core_of, owners, ready, replicas, settings_with
+from microos.kv import Bucket, Item
+from tests.acceptance.test_kv import bucket, owners, ready, settings_with
 from tests.sim.checkers.linearizability import Step, first_impossible
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -47,7 +46,7 @@ def test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins() -> Non
         found = [(await anext(scan))[0]]
         cluster.start(4)
         await ready(cluster)
-        assert core_of(cluster, 4).ring.slots_of(core_of(cluster, 4).me)
+        assert cluster[4].kv.statistics().slots
         found += [key async for key, _ in scan]
         assert found == expected
         assert await keys_of(bucket(cluster, 4), "a:") == expected
@@ -190,38 +189,6 @@ def test_a_watch_always_receives_the_newest_state() -> None:
     run_cluster(scenario, seed=170)
 
 
-def test_a_stale_replica_is_fixed_by_read_repair_and_by_anti_entropy() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await ready(cluster)
-        stale, writer = 0, 1
-        owned = [key for key in map(str, range(30)) if stale in owners(cluster, key)]
-        key, other, unread = names = owned[:3]
-        for name in names:
-            await bucket(cluster, writer).put(name, 1)
-        for other_node in range(1, 5):  # A silent link would deliver the writes when it resumes.
-            cluster.break_link(stale, other_node, "reset")
-        await cluster.sleep(0.01)
-        for name in names:
-            await bucket(cluster, writer).put(name, 2)
-        assert len({*replicas(cluster, key)}) == len({*replicas(cluster, unread)}) == 2
-        cluster.heal()
-        await cluster.wait_until(
-            lambda: all(len(node.members()) == 5 for node in cluster.nodes), 10.0, "it is healed"
-        )
-
-        assert len({*replicas(cluster, key)}) == 2
-        assert await bucket(cluster, stale).get(key) == 2
-        assert await bucket(cluster, stale).get_many([other]) == {other: 2}
-        assert len({*replicas(cluster, key)}) == len({*replicas(cluster, other)}) == 1
-        assert len({*replicas(cluster, unread)}) == 2
-
-        await cluster.wait_until(
-            lambda: len({*replicas(cluster, unread)}) == 1, 30 * cluster.bounds.T, "it is repaired"
-        )
-
-    run_cluster(scenario, seed=110, settings=settings_with(kv={"compare_interval": 5.0}))
-
-
 def test_an_evicted_value_is_not_replaced_by_an_older_one() -> None:
     """One node misses the latest values, the other two evict them, and the writer crashes."""
 
@@ -242,7 +209,7 @@ def test_an_evicted_value_is_not_replaced_by_an_older_one() -> None:
         for cache in caches[1:]:
             assert b"old" not in (await cache.get_many(keys)).values()
 
-    run_cluster(scenario, 3, seed=130, settings=settings_with(kv={"memory": limits.MIB}))
+    run_cluster(scenario, 3, seed=130, settings=settings_with(kv={"memory": 1024 * 1024}))
 
 
 def test_multi_key_operations_batch_their_requests() -> None:

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import microos
+from microos import Service
 from microos.errors import OverloadedError, UnavailableError, UncertainError
-from microos.service._service import Service
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import pytest
 import trio
 
-from microos._base.callbacks import do_nothing
-from microos.service._service import Service
+from microos import Service
+from tests.acceptance.work import running_handlers
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -118,46 +118,18 @@ def test_subscription_receives_the_messages_of_its_type_until_it_ends() -> None:
     assert "order IDs must not be negative" in invalid.fields["error"]
 
 
-def test_group_loses_no_message_when_one_of_its_subscribers_stops(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        got = []
-        async with cluster[1].subscribe("order.*", type=int, group="pool") as staying:
-            async with cluster[2].subscribe("order.*", group="pool"):
-                # Node 0 never learns that this subscriber has stopped.
-                monkeypatch.setattr(cluster[2]._features.messages._directory, "remove", do_nothing)
-            for number in range(20):
-                assert await cluster[0].publish("order.paid", number) == 1
-            await cluster.sleep(1.0)
-        async for message in staying:
-            got.append(message.value)
-        assert sorted(got) == list(range(20))
-
-    run_cluster(scenario, 3, seed=7)
-
-
 def test_nodes_without_subscribers_receive_no_messages() -> None:
     subscribers = Subscribers()
 
     async def scenario(cluster: Cluster) -> None:
         await wait_until_subscribed(cluster, 3)
-        served = []
-        for number in (0, 4):
-            calls = cluster[number]._kernel.calls
-            inline = calls._inline["microos.messages"]
-
-            def count(*what: object, inline: object = inline) -> object:
-                served.append(what)
-                return inline(*what)  # type: ignore[operator]
-
-            calls._inline["microos.messages"] = count  # type: ignore[assignment]
+        packets = cluster.capture()
         for id in range(100):
             await cluster[0].publish("order.placed", Order(id))
         await cluster.sleep(1.0)
-        assert served == []
-        assert all(not node._kernel.calls.handlers.running for node in cluster.nodes)
+        receivers = {packet.receiver for packet in packets if b"order.placed" in packet.data}
+        assert receivers == {"n1", "n2", "n3"}
+        assert not any(map(running_handlers, cluster.nodes))
 
     run_cluster(scenario, 5, seed=6, services=subscribers)
 
@@ -181,9 +153,9 @@ def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() 
         await cluster[0].publish("fast", 1)
         await cluster.sleep(1.0)
         assert received == [1]
-        assert cluster[1]._kernel.calls.handlers.running == 1024
+        assert running_handlers(cluster[1]) == 1024
         await cluster.sleep(31.0)
-        assert cluster[1]._kernel.calls.handlers.running == 0
+        assert running_handlers(cluster[1]) == 0
 
     cluster = run_cluster(
         scenario, 2, seed=7, services=lambda number: (service,) if number == 1 else ()

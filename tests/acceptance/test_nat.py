@@ -8,34 +8,25 @@ from typing import Any, Literal
 
 import pytest
 
-from microos._base import limits
-from microos.gossip.diagnostics import (
-    MemberDied,
-    MemberSuspected,
-    SelfAccused,
-    UdpBlocked,
-    UdpRestored,
-)
-from microos.gossip.members import MemberState
+import microos
+from microos.discovery import MemberState
 from microos.service import Service
 from microos.settings import Settings
-from microos.testing._sim.machine import PORT
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
 from tests.acceptance.test_security import A
 from tests.acceptance.test_streams import Feed, numbers
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
-from tests.spans import trace_id_of
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
-ACCUSATIONS = (MemberSuspected, MemberDied, SelfAccused)
+ACCUSATIONS = ("gossip.suspected", "gossip.died", "gossip.accused")
 
 
-def noted(cluster: Cluster, *kinds: type) -> Counter[int]:
-    """Count each machine's diagnostic events of these kinds."""
-    return Counter(note.node for note in cluster.notes if isinstance(note.what, kinds))
+def noted(cluster: Cluster, *events: str) -> Counter[str]:
+    """Count the log lines of these events, by node name."""
+    return Counter(line.node for line in cluster.logged(*events))
 
 
 async def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
@@ -46,7 +37,7 @@ async def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
 
 async def wait_for_state(cluster: Cluster, node_id: str, state: MemberState, within: float) -> None:
     def is_agreed() -> bool:
-        tables = (node._kernel.members.all() for node in cluster.nodes)
+        tables = (node.members() for node in cluster.nodes)
         return all(any(m.node_id == node_id and m.state is state for m in t) for t in tables)
 
     await cluster.wait_until(is_agreed, within, f"everyone saw {state.name}")
@@ -83,7 +74,7 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
         assert not noted(cluster, *ACCUSATIONS)
         cluster.crash(3, silent=True)
         await wait_for_state(cluster, crashing, MemberState.DEAD, 8.0)
-        assert noted(cluster, UdpBlocked)[4] == 1
+        assert noted(cluster, "gossip.udp_blocked")["n4"] == 1
 
         cluster.partition([4], [0, 1, 2, 6])
         await cluster.sleep(25.0)
@@ -91,8 +82,8 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
         await cluster.ready(20.0)
 
         cluster.hub.udp_blocked.clear()
-        await cluster.wait_until(lambda: len(noted(cluster, UdpRestored)) == 5, 60.0)
-        assert set(noted(cluster, UdpBlocked).values()) == {1}
+        await cluster.wait_until(lambda: len(noted(cluster, "gossip.udp_restored")) == 5, 60.0)
+        assert set(noted(cluster, "gossip.udp_blocked").values()) == {1}
         await cluster.sleep(1.0)  # A probe that is under way may still be answered over TCP.
         frames = cluster.count_frames()
         cluster[1].discovery.announce("fourth", port=80)
@@ -133,7 +124,7 @@ def test_clients_that_serve_nothing_work_behind_nat(
         for number in clients:
             cluster.deny_inbound(number, how)
             cluster.block_udp([number], members)
-            taken = f"{cluster.machines[3].ip}:{PORT}"
+            taken = cluster.address_of(3)
             if kind == "join token":
                 await join_client(cluster, number, "watcher", advertise=taken)
             else:
@@ -146,7 +137,7 @@ def test_clients_that_serve_nothing_work_behind_nat(
                 cluster.hub.reject(f"n{number}", f"n{member}")
                 cluster.hub.rejected.clear()
                 await cluster.sleep(1.0)
-        size = limits.MESSAGE_MAX // 2
+        size = 512 * 1024
         for number in (*members, *clients):
             if kind == "shared secret" or number in members:
                 assert not (await cluster[number].logs.read()).missing
@@ -157,7 +148,7 @@ def test_clients_that_serve_nothing_work_behind_nat(
         assert await cluster[5].kv.bucket("carts", int).get("ann") == 1
         await announce_to_all(cluster, 3, "billing", 0.5)
         await cluster.sleep(15.0)
-        assert not noted(cluster, *ACCUSATIONS, UdpBlocked)
+        assert not noted(cluster, *ACCUSATIONS, "gossip.udp_blocked")
 
         for member in members:  # The NAT forgets all connections.
             cluster.hub.drop_connections("n4", f"n{member}", acknowledged=False)
@@ -171,64 +162,24 @@ def test_clients_that_serve_nothing_work_behind_nat(
         await wait_for_state(cluster, crashing, MemberState.DEAD, 10.0)
         await cluster.stop(5)
         await wait_for_state(cluster, leaving, MemberState.LEFT, 1.0)
-        assert not noted(cluster, SelfAccused)
+        assert not noted(cluster, "gossip.accused")
 
     settings = SETTINGS if kind == "join token" else Settings.local(secret=A)
     run_cluster(scenario, 6, seed=2, first=0, settings=settings, services=services)
 
 
-def test_a_client_with_a_bad_network_discredits_nobody_and_recovers() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        cluster.deny_inbound(5)
-        await start_client(cluster, 5)
-        await cluster.ready()
-        client_id = cluster[5]._kernel.node_id
-        anchors = cluster[0]._kernel.members.gossip.core.anchors(client_id)
-        first, second, _ = (n for n in range(5) if cluster[n].id in anchors)
-
-        cluster.break_link(5, first)
-        cluster.break_link(5, second, "reset")
-        await cluster.sleep(30.0)
-        assert not noted(cluster, MemberDied)
-        await announce_to_all(cluster, first, "billing", 3.0)
-
-        cluster.partition([5], range(5))
-        await cluster.wait_until(lambda: cluster[5].statistics().members_alive == 1, 60.0)
-        cluster.heal()
-        await cluster.ready(20.0)
-        suspected = [n for n in cluster.notes if isinstance(n.what, MemberSuspected)]
-        assert {n.what.node_id for n in suspected if n.node != 5} == {client_id}  # type: ignore[attr-defined]
-
-    run_cluster(scenario, 6, seed=3, first=5)
-
-
-def test_a_client_that_reaches_none_of_its_anchors_stays_alive_and_informed() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        cluster.deny_inbound(5)
-        await start_client(cluster, 5)
-        await cluster.ready()
-        anchors = cluster[0]._kernel.members.gossip.core.anchors(cluster[5]._kernel.node_id)
-        unreachable = [n for n in range(5) if cluster[n].id in anchors]
-
-        cluster.partition([5], unreachable)
-        await cluster.sleep(20.0)
-
-        assert not noted(cluster, *ACCUSATIONS)
-        await announce_to_all(cluster, unreachable[0], "billing", 10.0)
-
-    run_cluster(scenario, 6, seed=4, first=5)
-
-
 @pytest.mark.parametrize("kind", ["shared secret", "join token"])
 def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> None:
     feed, handled = Feed(), list[int]()
+    traces: list[str] = []
     mailer = Service("mailer")
 
     @mailer.on("order.placed", group="mailer", durable=True)
     async def confirm(order: int) -> None:
         handled.append(order)
+        with microos.span("job") as span:
+            span.keep()
+            traces.append(microos.trace.headers()["traceparent"].split("-")[1])
 
     async def scenario(cluster: Cluster) -> None:
         cluster.deny_inbound(4)
@@ -269,35 +220,17 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
                 assert (await member.metrics.cluster("microos_ready")).value == 5
                 assert [owner.token for owner in member.sync.owners()] == [lease.token]
 
-        with pytest.raises(KeyError), client._kernel.telemetry.recorder.span("span", "job") as span:
-            raise KeyError
         await cluster.sleep(4.0)
-        assert (await cluster[0].traces.read(trace_id_of(span))).spans
+        assert "job" in {span.name for span in (await cluster[0].traces.read(traces[-1])).spans}
         assert handled == [0, 1, 2, 3]
         assert not noted(cluster, *ACCUSATIONS)
-        assert cluster[0]._kernel.members.address_book.is_leaf(client._kernel.node_id)
+        assert [each.node_id for each in cluster[0].members() if each.is_leaf] == [client.id]
 
     def services(number: int) -> list[Service]:
         return {1: [feed.service], 4: [mailer]}.get(number, [])
 
     settings = SETTINGS if kind == "join token" else Settings.local(secret=A)
     run_cluster(scenario, 5, seed=5, first=0, settings=settings, services=services)
-
-
-def test_a_leaf_that_starts_to_serve_joins_the_ring() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await start_client(cluster, 3)
-        client_id, gossip = cluster[3]._kernel.node_id, cluster[0]._kernel.members.gossip
-        await cluster.wait_until(lambda: gossip.address_book.is_leaf(client_id), 1.0)
-
-        cluster[3].discovery.announce("db.orders", port=5432)
-
-        await cluster.wait_until(lambda: client_id in gossip.core.probed_regularly(), 1.0)
-        await cluster.sleep(10.0)
-        assert not noted(cluster, *ACCUSATIONS, UdpBlocked)
-
-    run_cluster(scenario, 4, first=3)
 
 
 def test_one_probe_without_udp_is_not_blamed_on_a_firewall() -> None:
@@ -309,9 +242,9 @@ def test_one_probe_without_udp_is_not_blamed_on_a_firewall() -> None:
         await cluster.sleep(0.9 * cluster.settings.gossip.probe_interval)
         cluster.hub.udp_blocked.clear()
         await cluster.sleep(5.0)
-        assert not noted(cluster, UdpBlocked)
+        assert not noted(cluster, "gossip.udp_blocked")
 
         cluster.block_udp([0, 1], [0, 1])
-        await cluster.wait_until(lambda: len(noted(cluster, UdpBlocked)) == 2, 10.0)
+        await cluster.wait_until(lambda: len(noted(cluster, "gossip.udp_blocked")) == 2, 10.0)
 
     run_cluster(scenario, 2)

@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace
 
 import microos
-from microos.sync._lock import Lease
+from microos.sync import Lease
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -54,7 +54,8 @@ def test_every_node_of_a_large_cluster_can_do_everything() -> None:
         assert len(seen) == sum(range(13))
         observer = next(n for n in cluster.nodes if n.statistics().role == "observer")
         assert observer.statistics().ready
-        owners = {owner.node_id for owner in observer._kernel.ring.current()[0].holdings}
+        ring = await cluster.ask(cluster.nodes.index(observer), "ring")
+        owners = {owner["node"] for owner in ring["members"] + ring["former"] if owner["replicas"]}
         assert {node.id for node in cluster.nodes} == owners
 
     run_cluster(scenario, 12, seed=51, settings=SETTINGS, services=work)

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from microos import Node
 from microos.errors import MicroosError
 from microos.settings import Settings
-from microos.testing._sim.machine import PORT
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -50,7 +49,7 @@ async def all_machines_lose_power(cluster: Cluster) -> None:
 
 
 async def all_machines_get_new_addresses(cluster: Cluster) -> None:
-    seeds = tuple(f"10.0.1.{number + 1}:{PORT}" for number in range(3))
+    seeds = tuple(f"10.0.1.{number + 1}:7946" for number in range(3))
     for number in range(3):
         await cluster.stop(number)
         cluster.machines[number].ip = f"10.0.1.{number + 1}"

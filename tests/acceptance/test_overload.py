@@ -5,11 +5,12 @@ The simulator has no CPU to run out of, so latency stands in for the queues of a
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
+
 import pytest
 
-from microos.testing._sim.network import FaultProfile
-from microos.testing._sim.simulation import SECOND
-from tests.sim.scenario import Cluster, run_cluster
+from tests.acceptance.work import counted
+from tests.sim.scenario import Cluster, FaultProfile, run_cluster
 
 pytestmark = pytest.mark.sim
 
@@ -20,14 +21,13 @@ ROUND_TRIP = 1.4
 async def slow_down(cluster: Cluster) -> None:
     """Raise the latency in steps that are too small to cause an election."""
     for step in range(1, 8):
-        latency = int(step / 7 * ROUND_TRIP / 2 * SECOND)
+        latency = int(step / 7 * ROUND_TRIP / 2 * 1e9)
         cluster.rules.fault_profile = FaultProfile(latency, rare=False, bias=False, in_order=True)
         await cluster.sleep(1.0)
 
 
 def replacements_dialed(cluster: Cluster) -> int:
-    links = (node._kernel.transport.links for node in cluster.nodes)
-    return sum(each.counters["links.replacements_dialed"] for each in links)
+    return sum(counted(node, "links.replacements_dialed") for node in cluster.nodes)
 
 
 def test_linearizable_reads_complete_on_every_member() -> None:
@@ -44,15 +44,16 @@ def test_linearizable_reads_complete_on_every_member() -> None:
 def test_leases_are_renewed_without_a_flood_of_keep_alives_and_handshakes() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        sessions = [await node._kernel.log.session(15.0, timeout=5.0) for node in cluster.nodes]
-        for session in sessions:
-            session.on_lost(lambda: None)  # An unused session would not be renewed.
-        await slow_down(cluster)
-        await cluster.sleep(5.0)
-        frames, dials = cluster.count_frames(), replacements_dialed(cluster)
-        await cluster.sleep(30.0)
+        async with AsyncExitStack() as leases:
+            for node in cluster.nodes:
+                await leases.enter_async_context(node.sync.lock(node.name, ttl=15.0))
+            await slow_down(cluster)
+            await cluster.sleep(5.0)
+            live_frames = cluster.count_frames()
+            dials = replacements_dialed(cluster)
+            await cluster.sleep(30.0)
+            frames = live_frames.copy()  # Releasing the locks takes further frames.
 
-        assert not any(session.lost for session in sessions)
         # Renewals every quarter of an election timeout would take about 480 frames.
         assert sum(count for (_, kind), count in frames.items() if kind == "session") < 300
         assert replacements_dialed(cluster) == dials

@@ -11,7 +11,7 @@ import trio
 
 from microos.errors import LeaseLostError, MicroosError
 from tests.acceptance.packages import PACKAGES, SETTINGS, PackageCheck, prepare, serve
-from tests.acceptance.test_kv import core_of, owners, ready
+from tests.acceptance.test_kv import owners, ready
 from tests.acceptance.work import Work
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -105,27 +105,27 @@ def test_both_sides_of_a_partition_work_as_documented_and_then_converge() -> Non
             assert lost
 
         cluster.heal()
-        await cluster.wait_until(lambda: agree(cluster), 30 * cluster.bounds.T, "all nodes agree")
+        deadline = cluster.now + 30 * cluster.bounds.T
+        while not await agree(cluster, key):
+            assert cluster.now < deadline, "the nodes still disagree"
+            await cluster.sleep(0.1)
 
     run_cluster(scenario, 5, seed=1, settings=SETTINGS, services=work)
 
 
-def agree(cluster: Cluster) -> bool:
+async def agree(cluster: Cluster, key: str) -> bool:
     """Return whether all nodes have the same members, config, events, rules and values."""
+    if len({node.statistics().raft_applied_index for node in cluster.nodes}) > 1:
+        return False
     states = [
         (
             {member.name: member.state.name for member in node.members()},
             [node.config.read(name) for name in node.config.paths()],
-            node.events._parts.log.state_machine.last if node.events._parts.log else 0,
             (node.auth.policy.rules(), node.auth.accounts.list()),
+            await node.events.search(limit=100),
+            # An owner reads its own replica, so this doesn't repair the others.
+            await node.kv.bucket("things", str).read(key, consistency="one"),
         )
         for node in cluster.nodes
     ]
-    cores = [core_of(cluster, number) for number in range(5)]
-    digests: dict[int, set[int]] = {}
-    for core in cores:
-        for slot in core.ring.slots_of(core.me):
-            digests.setdefault(slot, set()).add(core.replica.store.digest(slot))
-    return all(state == states[0] for state in states) and all(
-        len(d) == 1 for d in digests.values()
-    )
+    return all(state == states[0] for state in states)

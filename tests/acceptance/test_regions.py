@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 import microos
-from microos._base.types import region_of
 from microos.errors import MicroosError, NoQuorumError
 from tests.acceptance.work import AGAIN, Work, spread_calls
 from tests.sim.scenario import Cluster, run_cluster
@@ -26,6 +25,10 @@ async def ready(cluster: Cluster) -> None:
     await cluster.wait_until(
         lambda: all(node.kv.statistics().under_replicated == 0 for node in cluster.nodes), 60.0
     )
+
+
+def region_of(zone: str) -> str:
+    return zone.partition("/")[0]
 
 
 async def call_from_all(cluster: Cluster) -> None:
@@ -77,8 +80,8 @@ def test_both_regions_keep_working_through_a_partition_and_lose_nothing(seed: in
         await cluster.wait_until(lambda: sorted(voters().values()) == [2, 3], 60.0)
         # Config and locks need a quorum of voters, which only `major` has.
         major, minor = (cluster.regions()[region] for region, _ in voters().most_common())
-        for [row] in cluster[0]._kernel.ring.current()[0].replica_sets:
-            assert len(regions_of(cluster, [owner.node_id for owner in row])) == 2
+        for [row] in (await cluster.ask(0, "ring", slots=True))["slots"]:
+            assert len(regions_of(cluster, row)) == 2
         await call_from_all(cluster)
         assert await put(cluster, minor[0], 0) == {*KEYS}
         token = await hold(cluster, minor[0])

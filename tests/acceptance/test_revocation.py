@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos._node.node import Node
+from microos import Node
 from microos.settings import Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_auth import is_valid

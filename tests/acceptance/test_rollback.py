@@ -10,7 +10,6 @@ import pytest
 import trio
 
 import microos
-from microos._base.scopes import CancelScopes
 from microos.service import Service
 from tests.acceptance.roles import start_cluster, with_role
 from tests.log_events import is_logged
@@ -77,10 +76,11 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
         placed = node.events.topic("placed", str)
         seen: dict[str, list[Any]] = {"config": [], "key": [], "events": [], "lock": []}
 
-        followers = CancelScopes()
+        followers: list[trio.CancelScope] = []
 
         async def follow(name: str, iterator: Any) -> None:
-            with followers.open():
+            with trio.CancelScope() as scope:
+                followers.append(scope)
                 async for item in iterator:
                     seen[name].append(item.value)
 
@@ -145,7 +145,8 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
             await cluster.wait_until(lambda: handled == ["abandoned", "current"], 30.0)
         else:  # Its disk must hold the new history too.
             await cluster.wait_until(lambda: node.statistics().role == "follower", 10.0)
-            followers.cancel()
+            for follower in followers:
+                follower.cancel()
             cluster.crash(voters)
             cluster.restart(voters)
             await cluster.ready()

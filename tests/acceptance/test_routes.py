@@ -4,19 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from functools import partial
 
 import pytest
 import trio
 from msgspec.structs import replace
 
 import microos
-from microos._cluster.membership.health import health_of
+from microos import Service
 from microos.errors import MicroosError
-from microos.router import Policy
-from microos.router._middleware import OutgoingCall, Proceed
-from microos.service._service import Service
-from tests.acceptance.work import AGAIN, ONCE, Calls, Work, fail_unavailable, sleep_briefly
+from microos.router import OutgoingCall, Policy, Proceed
+from tests.acceptance.work import AGAIN, ONCE, Work, sleep_briefly
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -159,54 +156,6 @@ async def concurrent_calls(cluster: Cluster, caller: int, count: int, work: Work
         for id in range(first, first + count):
             nursery.start_soon(cluster[caller].call, AGAIN, id)
     return Counter(r.machine for r in work.runs if r.id >= first and r.call.attempt == 1)
-
-
-@pytest.mark.parametrize("reporters", [0, 2])
-def test_an_instance_that_fails_two_callers_is_avoided_by_a_third(reporters: int) -> None:
-    work = Work(3, 4, 5, 6, 7)
-    work.declining[3] = fail_unavailable
-    calls, stop = Calls(), trio.Event()
-
-    async def scenario(cluster: Cluster) -> None:
-        await work.wait_until_known(cluster)
-        async with trio.open_nursery() as nursery:
-            for caller in range(reporters):
-                own = partial(tuple[int], (caller,))
-                nursery.start_soon(partial(calls.make, cluster, own, rate=50, until=stop))
-            if reporters:
-                await cluster.wait_until(
-                    lambda: bool(cluster[2].router._routing._reports._others), 2.0
-                )
-            found = await concurrent_calls(cluster, 2, 100, work)
-            stop.set()
-
-        assert found.total() == 100
-        if reporters:
-            assert found[3] < 5
-        else:
-            assert 10 <= found[3] <= 30
-
-    run_cluster(scenario, 8, seed=7, services=work, middleware=[work.middleware])
-
-
-def test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it() -> None:
-    work = Work(3, 4, 5, 6, 7)
-    calls, stop = Calls(), trio.Event()
-
-    async def scenario(cluster: Cluster) -> None:
-        await work.wait_until_known(cluster)
-        cluster.rules.cut("n0", "n3")
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(calls.make, cluster, lambda: (0,), rate=50, until=stop))
-            await cluster.wait_until(
-                lambda: any(health_of(member).failing for member in cluster[2].members()), 20.0
-            )
-            found = await concurrent_calls(cluster, 2, 200, work)
-            stop.set()
-
-        assert found[3] >= 0.7 * 200 / 5
-
-    run_cluster(scenario, 8, seed=7, services=work)
 
 
 # The instance in the caller's own process.

@@ -10,11 +10,8 @@ import pytest
 import trio
 
 import microos
-from microos._base import limits
-from microos._base.codec import encode
-from microos._base.types import BootId
-from microos._net.diagnostics import LinkLost
-from microos._net.resumption import IDLE_BEFORE_KEEPALIVE, KEEPALIVE_WAIT
+from microos import Service, current_call
+from microos.discovery import BootId
 from microos.errors import (
     ConflictError,
     LeaseLostError,
@@ -30,22 +27,19 @@ from microos.errors import (
     UncertainError,
     root_cause,
 )
-from microos.router._middleware import OutgoingCall
-from microos.router._policy import Policy, Retry, RoundRobin
-from microos.router._selection import InstanceSelector
-from microos.service._current import current_call
-from microos.service._service import Service, service_records
-from microos.service._serving import HandlerCall
+from microos.router import OutgoingCall, Policy, Retry, RoundRobin
+from microos.service import HandlerCall
 from microos.settings import RpcSettings, Settings
-from microos.testing._sim.machine import PORT
 from tests.acceptance.work import (
     AGAIN,
     ONCE,
     Calls,
     Work,
+    counted,
     fail_unavailable,
     fail_uncertain,
     hang,
+    links_lost,
     names,
     sleep_briefly,
 )
@@ -53,6 +47,15 @@ from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+MIB = 1024 * 1024
+CHUNK = 64 * 1024
+"""Larger bodies are sent in several frames."""
+
+BODY_MAX = 16 * MIB + CHUNK
+
+SILENCE_MAX = 15.0
+"""Seconds of silence after which a connection counts as lost."""
 
 TICK = 0.01
 """Call deadlines are rounded up to a multiple of this many seconds."""
@@ -86,16 +89,16 @@ def mirror(number: int) -> tuple[Service, ...]:
     return (service,)
 
 
-EDGE = limits.RPC_CHUNK - 8
+EDGE = CHUNK - 8
 """Roughly the size, in bytes, at which arguments and results spill into a second frame."""
 
-SIZES = (0, 1, *range(EDGE, EDGE + 12), 2 * limits.RPC_CHUNK, limits.MIB)
+SIZES = (0, 1, *range(EDGE, EDGE + 12), 2 * CHUNK, MIB)
 
 
 async def start_with_chained_seeds(cluster: Cluster) -> None:
     """Start three nodes, each with the previous node as its only seed."""
     for number in range(3):
-        before = () if number == 0 else (f"{cluster.machines[number - 1].ip}:{PORT}",)
+        before = () if number == 0 else (cluster.address_of(number - 1),)
         cluster.start(number, seeds=before)
         await cluster.machines[number].opened.wait()
         await cluster.ready()
@@ -103,10 +106,6 @@ async def start_with_chained_seeds(cluster: Cluster) -> None:
     await cluster.wait_until(
         lambda: all(names(cluster, n, "mirror") == everyone for n in range(3)), 10.0
     )
-
-
-def lost(cluster: Cluster) -> list[LinkLost]:
-    return [note.what for note in cluster.notes if isinstance(note.what, LinkLost)]
 
 
 @pytest.mark.slow
@@ -123,47 +122,7 @@ def test_bodies_of_all_sizes_are_returned_by_nodes_with_different_seeds() -> Non
 
     cluster = run_cluster(scenario, 3, seed=1, first=0, services=mirror)
 
-    assert lost(cluster) == []
-
-
-def test_concurrent_calls_are_batched_and_a_single_call_is_sent_immediately() -> None:
-    def only_the_second(number: int) -> tuple[Service, ...]:
-        return mirror(number) if number == 1 else ()
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster.wait_until(lambda: names(cluster, 0, "mirror") == {"n1"}, 5.0)
-        await cluster[0].call(BACK, b"")
-        sends = [0, 0]
-        for number in (0, 1):
-            calls = cluster[number]._kernel.calls
-
-            def count(*what: Any, number: int = number, send: Any = calls._send) -> int:
-                sends[number] += 1
-                return int(send(*what))
-
-            calls._send = count
-
-        started = cluster.now
-        assert await cluster[0].call(BACK, b"alone") == ("n1", b"alone")
-        alone = cluster.now - started
-        got: list[bytes] = []
-
-        async def ask(number: int) -> None:
-            got.append((await cluster[0].call(BACK, b"%d" % number))[1])
-
-        assert sends == [1, 1]
-        started = cluster.now
-        async with trio.open_nursery() as nursery:
-            for number in range(64):
-                nursery.start_soon(ask, number)
-        taken = cluster.now - started
-
-        assert sorted(got) == sorted(b"%d" % number for number in range(64))
-        assert max(sends) <= 64 // 2
-        assert taken < 20 * alone
-
-    run_cluster(scenario, 3, seed=2, services=only_the_second)
+    assert links_lost(cluster) == 0
 
 
 @pytest.mark.slow
@@ -176,13 +135,13 @@ def test_oversized_body_is_rejected_without_losing_the_link() -> None:
         node = cluster[0]
         await cluster.wait_until(lambda: names(cluster, 0, "mirror") == {"n2"}, 5.0)
         # The limit applies to the encoded body, which is five bytes longer than its content.
-        assert await node.call(SWALLOW, bytes(limits.RPC_BODY_MAX - 6)) == limits.RPC_BODY_MAX - 6
-        assert len(await node.call(GROW, limits.RPC_BODY_MAX - 5)) == limits.RPC_BODY_MAX - 5
+        assert await node.call(SWALLOW, bytes(BODY_MAX - 6)) == BODY_MAX - 6
+        assert len(await node.call(GROW, BODY_MAX - 5)) == BODY_MAX - 5
         for remote, argument, error in (
-            (SWALLOW, bytes(limits.RPC_BODY_MAX - 5), LimitError),
-            (SWALLOW, bytes(20 * limits.MIB), LimitError),
-            (GROW, limits.RPC_BODY_MAX - 4, RemoteError),
-            (GROW, 20 * limits.MIB, RemoteError),
+            (SWALLOW, bytes(BODY_MAX - 5), LimitError),
+            (SWALLOW, bytes(20 * MIB), LimitError),
+            (GROW, BODY_MAX - 4, RemoteError),
+            (GROW, 20 * MIB, RemoteError),
         ):
             with pytest.raises(error, match="bytes; the limit is"):
                 await node.call(remote, argument)
@@ -190,13 +149,14 @@ def test_oversized_body_is_rejected_without_losing_the_link() -> None:
 
     cluster = run_cluster(scenario, 3, seed=2, services=only_the_third)
 
-    assert lost(cluster) == []
+    assert links_lost(cluster) == 0
 
 
 # Deadlines and cancellation.
 
 
-HOPS: list[tuple[str, float, float, float]] = []
+HOPS: list[tuple[int, float, float, float]] = []
+"""The machine, deadline, start and end of each hop. Deadlines are on the machine's clock."""
 
 
 def hops(number: int) -> tuple[Service, ...]:
@@ -208,14 +168,12 @@ def hops(number: int) -> tuple[Service, ...]:
 
     @service.rpc(idempotent=True)
     async def go() -> str:
-        clock = microos.current_node()._kernel.runtime.clock
-        left = current_call().deadline - clock.now()
         started = trio.current_time()
         try:
             await trio.sleep(0.2)
             return "the end" if number == 3 else await microos.current_node().call(onward)
         finally:
-            HOPS.append((service.name, left, started, trio.current_time()))
+            HOPS.append((number, current_call().deadline, started, trio.current_time()))
 
     return (service,)
 
@@ -240,7 +198,10 @@ def test_nested_calls_share_the_deadline_of_the_first_call(seed: int) -> None:
         assert (type(cause), cause.reason) == (UncertainError, "deadline")
         assert cluster.now <= started + 0.5 + TICK
         await cluster.sleep(5.0)  # Long enough for any stray handler or retry to show up.
-        left = {name: left for name, left, _, _ in HOPS}
+        left = {}
+        for machine, deadline, began, _ in HOPS:
+            skew = cluster.monotonic_clock(machine) - cluster.now
+            left[f"hop{machine}"] = round(deadline - skew - began, 6)
         assert sorted(left) == ["hop1", "hop2", "hop3"]
         assert len(HOPS) == 3
         assert 0.4 < left["hop1"] <= 0.5
@@ -414,10 +375,7 @@ def test_call_interrupted_by_a_crash_is_retried_only_if_idempotent(silent: bool)
         for id in (0, 1):
             assert responses[id] == (2, id)
         # A call to a vanished machine fails with its connection, not with gossip's verdict.
-        assert (
-            cluster.now
-            <= crashed + (IDLE_BEFORE_KEEPALIVE + KEEPALIVE_WAIT if silent else 0.0) + 1.0
-        )
+        assert cluster.now <= crashed + (SILENCE_MAX if silent else 0.0) + 1.0
 
     run_cluster(scenario, 3, seed=11, services=work)
 
@@ -514,7 +472,7 @@ def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bo
 
     cluster = run_cluster(scenario, 2, seed=12, settings=settings, services=work)
 
-    assert lost(cluster) == []
+    assert links_lost(cluster) == 0
 
 
 @pytest.mark.slow
@@ -581,7 +539,7 @@ def test_unknown_endpoints_and_invalid_arguments_are_rejected() -> None:
 
     cluster = run_cluster(scenario, 2, seed=14, services=work)
 
-    assert lost(cluster) == []
+    assert links_lost(cluster) == 0
 
 
 # Restarts and half-open connections.
@@ -647,27 +605,21 @@ def runs_at(work: Work, machine: int) -> int:
 def test_half_open_connection_is_detected(both: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        started = cluster.now
+        assert links_lost(cluster) == 0
         cluster.rules.cut("n1", "n0")
         if both:
             cluster.rules.cut("n0", "n1")
-        one, other = cluster[1].id, cluster[0].id
 
-        def found(number: int, peer: str) -> bool:
-            return any(
-                note.node == number
-                and isinstance(note.what, LinkLost)
-                and note.what.node_id == peer
-                for note in cluster.notes
-                if note.at >= started
-            )
+        def has_noticed(number: int) -> bool:
+            return counted(cluster[number], "links.lost") > 0
 
-        bound = IDLE_BEFORE_KEEPALIVE + KEEPALIVE_WAIT + 0.1
+        bound = SILENCE_MAX + 0.1
         await cluster.wait_until(
-            lambda: found(0, one) and (found(1, other) or not both),
+            lambda: has_noticed(0) and (has_noticed(1) or not both),
             bound,
             "the lost link is reported",
         )
+        assert not has_noticed(2)
 
     run_cluster(scenario, 3, seed=21)
 
@@ -691,13 +643,11 @@ def test_calls_can_use_json() -> None:
         await cluster.ready()
         await cluster.wait_until(lambda: names(cluster, 0, "shop") == {"n1"}, 5.0)
 
-        def ask(endpoint: str, *arguments: object) -> Any:
-            return cluster[0]._features.calls.start_json(
-                endpoint, arguments, idempotent=False, timeout=1.0, only=InstanceSelector()
-            )
+        async def ask(endpoint: str, *arguments: object) -> Any:
+            return await cluster.ask(0, "call", endpoint=endpoint, arguments=arguments)
 
-        assert await ask("shop.count", "eA==", {"1": 1.5, "2": 1.5}) == b'{"3":"eA=="}'
-        assert [item async for item in ask("shop.export", 2)] == [b'[0,"eA=="]', b'[1,"eA=="]']
+        assert await ask("shop.count", "eA==", {"1": 1.5, "2": 1.5}) == [{"3": "eA=="}]
+        assert await ask("shop.export", 2) == [[0, "eA=="], [1, "eA=="]]
         with pytest.raises(RejectedError, match=r"shop\.count: argument 'first' is not a valid"):
             await ask("shop.count", 1, {})
 
@@ -722,7 +672,8 @@ def test_every_node_serves_information_about_itself() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         node = cluster[0]
-        assert len(encode(service_records(node._features.host.services))) <= limits.BRIEF_MAX
+        [itself] = [member for member in node.members() if member.node_id == node.id]
+        assert len(itself.record) <= 400, "gossip carries only short records without a fetch"
         await cluster.wait_until(lambda: names(cluster, 0, "shop") == {"n1"}, 5.0)
         for number in range(3):
             found = await node.call(statistics, node=f"n{number}")

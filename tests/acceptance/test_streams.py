@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import microos
-from microos._base import limits
+from microos import Service
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -20,13 +20,18 @@ from microos.errors import (
     RemoteProtocolError,
     UncertainError,
 )
-from microos.service._service import Service
 from microos.settings import RpcSettings, Settings
-from tests.acceptance.work import names
+from tests.acceptance.work import names, running_handlers
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
+from tests.tuning import set_limits
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+ITEM_MAX = 16 * 1024 * 1024 + 32 * 1024
+BATCH_ITEMS = 1024
+WINDOW_ITEMS = 4096
+"""How far a producer may be ahead of its reader, apart from the batches in transit."""
 
 ROUND_TRIP_MAX = 0.05
 """An upper bound on the round-trip time for these tests' fixed seeds, in seconds."""
@@ -127,8 +132,7 @@ def run(
         await cluster.ready()
         await cluster.wait_until(lambda: names(cluster, 0, "feed") == {"n1"}, 5.0)
         await scenario(cluster, feed)
-        for node in cluster.nodes:
-            node._kernel.calls.check()
+        cluster.check_invariants()
 
     return run_cluster(
         started,
@@ -181,7 +185,7 @@ def test_slow_reader_applies_backpressure_only_to_its_producer() -> None:
             await anext(slow)
             await cluster.sleep(1.0)
             yielded = feed.yielded
-            assert yielded <= limits.STREAM_WINDOW_ITEMS + 4 * limits.STREAM_BATCH_ITEMS
+            assert yielded <= WINDOW_ITEMS + 4 * BATCH_ITEMS
             start_time = cluster.now
             assert await node.call(feed.total, 0, numbers(5000)) == sum(range(5000))
             assert cluster.now - start_time < 1.0
@@ -261,12 +265,12 @@ def test_item_above_the_limit_ends_only_its_stream() -> None:
         node = cluster[0]
         sizes = []
         with pytest.raises(RemoteError, match=r"feed\.grow: stream item size \(168"):
-            async for body in node.call(feed.grow, [5, limits.STREAM_ITEM_MAX]):
+            async for body in node.call(feed.grow, [5, ITEM_MAX]):
                 sizes.append(len(body))
         assert sizes == [5]
 
         async def bodies() -> AsyncIterator[bytes]:
-            yield bytes(limits.STREAM_ITEM_MAX)
+            yield bytes(ITEM_MAX)
 
         with pytest.raises(LimitError, match=r"feed\.echo: stream item size"):
             async for _ in node.call(feed.echo, bodies()):
@@ -296,9 +300,7 @@ def test_item_of_the_wrong_type_is_rejected_after_the_preceding_items() -> None:
             RemoteProtocolError, match=r"feed\.fail: stream item 1 .* declared type str"
         ):
             await anext(node.call(wrong, 3))
-        await cluster.wait_until(
-            lambda: not cluster[1]._kernel.calls.handlers.running, ROUND_TRIP_MAX
-        )
+        await cluster.wait_until(lambda: not running_handlers(cluster[1]), ROUND_TRIP_MAX)
 
     run(scenario)
 
@@ -373,13 +375,13 @@ def test_stream_timeout_after_the_first_items_does_not_count_against_the_instanc
 def test_open_streams_leave_room_for_calls_and_do_not_make_their_instance_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "STREAMS_MAX", 40)
-    monkeypatch.setattr(limits, "RPC_CALLS_MAX", 20)
+    streams_max = 40
+    set_limits(monkeypatch, STREAMS_MAX=streams_max, RPC_CALLS_MAX=20)
 
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
         async with AsyncExitStack() as stack:
-            for _ in range(limits.STREAMS_MAX):
+            for _ in range(streams_max):
                 stream = await stack.enter_async_context(node.call(feed.tick))
                 assert await anext(stream) == 0
             assert not any(instance.suspect for instance in node.router.statistics().instances)

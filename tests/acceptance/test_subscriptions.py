@@ -2,44 +2,27 @@
 
 from __future__ import annotations
 
-import logging
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack
 from itertools import permutations
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import trio
-from msgspec import Raw
 from msgspec.structs import replace
 
 from microos import Node, Settings
-from microos._admin.operations.telemetry import tail_logs
-from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.codec import encode
-from microos.discovery import Subscription
-from microos.errors import LimitError, MicroosError
-from microos.event._interest import (
-    ENTRY_MAX,
-    REFRESH_INTERVAL,
-    UPDATE_SIZE,
-    WAIT_MAX,
-    InterestAck,
-    InterestUpdate,
-    SubscriptionDirectory,
-    _SubscriptionBacklog,
-)
-from microos.event._message_sender import FORWARD_ENDPOINT, RECIPIENTS_MAX, MessageEnvelope
-from microos.gossip.members import MemberState
-from microos.log._recent import recent
+from microos.discovery import MemberState
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
-from tests.log_events import is_logged
+from tests.acceptance.work import counted
 from tests.sim.scenario import Cluster, run_cluster
+from tests.tuning import set_limits
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+WAIT_MAX = 2.0
+"""Seconds that a new subscription waits for an unresponsive publisher."""
 
 
 def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
@@ -60,11 +43,11 @@ async def ready_client(cluster: Cluster, number: int) -> Node:
 
 
 def is_listed(node: Node, other: Node, state: MemberState) -> bool:
-    return any(m.node_id == other.id and m.state is state for m in node._kernel.members.all())
+    return any(m.node_id == other.id and m.state is state for m in node.members())
 
 
 def unconfirmed(node: Node) -> int:
-    return node._kernel.runtime.counters["subscriptions.unconfirmed"]
+    return counted(node, "subscriptions.unconfirmed")
 
 
 async def check_delivery(cluster: Cluster, subscriber: Node, publisher: Node) -> None:
@@ -176,52 +159,12 @@ def test_a_node_that_was_declared_dead_meets_those_that_started_meanwhile(
     run_cluster(scenario, 3, first=1, seeds=1, settings=settings)
 
 
-def test_ten_thousand_subscriptions_churn_while_a_publisher_is_frozen() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        gateway, publisher, frozen = cluster.nodes
-        sockets = {number: gateway.subscribe(f"user.{number}") for number in range(10_000)}
-        await check_delivery(cluster, gateway, frozen)
-        (before,) = (member for member in gateway.members() if member.node_id == gateway.id)
-        cluster.pause(2, 30.0)
-
-        # Only the first subscriptions wait for the frozen node.
-        started = cluster.now
-        for number in range(100):
-            await sockets[number].__aenter__()
-        async with trio.open_nursery() as nursery:
-            for number in range(100, 10_000):
-                nursery.start_soon(sockets[number].__aenter__)
-        assert cluster.now - started < WAIT_MAX + 1.0
-        for number in range(10_000, 10_100):
-            await sockets.pop(number - 10_000).aclose()
-            async with gateway.subscribe(f"user.{number}.*") as messages:
-                assert await publisher.publish(f"user.{number}.inbox", number) == 1
-                assert (await anext(messages)).value == number
-
-        # The subscriptions that came and went have left no trace, not even in gossip.
-        for peer in gateway._features.messages._directory._peers.values():
-            assert len(peer.backlog.added) + len(peer.backlog.removed) <= len(sockets) + 2
-        (after,) = (member for member in gateway.members() if member.node_id == gateway.id)
-        assert (after.incarnation, after.record) == (before.incarnation, before.record)
-
-        await cluster.sleep(started + 30.0 - cluster.now)
-        await cluster.ready()
-        await check_delivery(cluster, gateway, frozen)
-        for number in range(0, 10_100, 50):
-            assert await frozen.publish(f"user.{number}", number) == (number in sockets)
-            if number in sockets:
-                assert (await anext(sockets[number])).value == number
-
-    run_cluster(scenario, 3)
-
-
 @pytest.mark.parametrize(("publisher", "subscriber"), [(0, 1), (1, 0), (1, 2)])
 def test_a_message_travels_once_to_a_node_however_many_subscriptions_it_has(
     publisher: int, subscriber: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "RPC_CALLS_MAX", 16)
-    payload = bytes(64 * limits.KIB)
+    set_limits(monkeypatch, RPC_CALLS_MAX=16)
+    payload = bytes(64 * 1024)
 
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
@@ -238,7 +181,7 @@ def test_a_message_travels_once_to_a_node_however_many_subscriptions_it_has(
                 assert await cluster[publisher].publish("room", payload) == len(readers)
             await cluster.sleep(1.0)
 
-            assert cluster[publisher]._kernel.runtime.counters["messages.lost"] == 0
+            assert counted(cluster[publisher], "messages.lost") == 0
             assert sum(len(packet.data) for packet in packets) < 7 * len(payload)
             for reader in readers * 3:
                 assert (await anext(reader)).value == payload
@@ -272,74 +215,6 @@ def test_only_the_groups_that_reject_a_shared_message_fail_over(publisher: int) 
             assert sorted([message.value async for message in reader]) == [0, 1, 2, 3, 4]
 
     run_cluster(scenario, 3, first=0, settings=SETTINGS)
-
-
-def test_an_untrusted_client_cannot_multiply_a_message() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1)
-        member, client = cluster.nodes
-        value = Raw(encode(7))
-        repeated = MessageEnvelope("a", "x", value, more_subscriptions=("y", "x"))
-        names = tuple(map(str, range(RECIPIENTS_MAX - 1)))
-        largest = MessageEnvelope("a", "x", value, more_subscriptions=names)
-        for envelopes in ([repeated], [largest, largest]):
-            body = encode((member.id, envelopes))
-            deadline = client._kernel.runtime.clock.now() + 5.0
-            with pytest.raises(MicroosError, match="names too many subscriptions, or one twice"):
-                await client._kernel.calls.attempt(
-                    member._kernel.node_id, FORWARD_ENDPOINT, body, deadline
-                )
-
-    run_cluster(scenario, 2, first=0, settings=SETTINGS)
-
-
-@pytest.mark.parametrize("delay", ["long backlog", "stalled subscriber"])
-def test_a_subscribers_own_delay_does_not_use_up_the_wait(
-    delay: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("microos.event._interest.UPDATE_SIZE", 1)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        publisher, subscriber = cluster.nodes
-        await check_delivery(cluster, subscriber, publisher)
-        # Their updates take longer than `WAIT_MAX` in all, but stay well below `ENTRY_MAX`.
-        readers = [subscriber.subscribe("room") for _ in range(25)]
-        started = cluster.now
-        async with trio.open_nursery() as nursery:
-            if delay == "long backlog":
-                cluster.set_fault_profile(latency=0.05)
-            else:
-                cluster.pause(1, WAIT_MAX + 0.5)
-            for reader in readers:
-                nursery.start_soon(reader.__aenter__)
-
-        assert await publisher.publish("room", 1) == len(readers)
-        assert unconfirmed(subscriber) == 0
-        assert cluster.now - started > WAIT_MAX
-
-    run_cluster(scenario, 2)
-
-
-def test_a_publisher_that_responds_slowly_delays_a_subscription_for_a_bounded_time(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("microos.event._interest.UPDATE_SIZE", 1)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        readers = [cluster[1].subscribe("room") for _ in range(200)]
-        cluster.set_fault_profile(latency=0.05)
-        started = cluster.now
-        async with trio.open_nursery() as nursery:
-            for reader in readers:
-                nursery.start_soon(reader.__aenter__)
-
-        assert cluster.now - started == pytest.approx(ENTRY_MAX, abs=0.1)
-        assert 0 < unconfirmed(cluster[1]) < len(readers)
-
-    run_cluster(scenario, 2)
 
 
 @pytest.mark.parametrize("kind", ["events", "messages"])
@@ -417,48 +292,6 @@ def test_cancelling_the_wait_ends_the_subscription() -> None:
     run_cluster(scenario, 2)
 
 
-def test_a_publisher_that_has_forgotten_a_subscriber_learns_its_subscriptions_again() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        async with cluster[0].subscribe("news"):
-            # A node does this once a partition has outlasted the member's tombstone.
-            directory = cluster[1]._features.messages._directory
-            for peer in list(directory._peers.values()):
-                directory._forget(peer)
-            assert await cluster[1].publish("news", 1) == 0
-
-            await cluster.sleep(REFRESH_INTERVAL + 2.0)
-            assert await cluster[1].publish("news", 2) == 1
-
-    run_cluster(scenario, 2)
-
-
-def test_subscriptions_are_bounded_even_if_a_client_ignores_the_limit(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(limits, "SUBSCRIPTION_SEGMENTS_MAX", 4)
-
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await join_client(cluster, 1)
-        member, client = cluster.nodes
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(client.subscribe("a.1", "a.2"))
-            with pytest.raises(LimitError, match="limit of 4 segments"):
-                await stack.enter_async_context(client.subscribe("b"))
-
-            monkeypatch.setattr(client._features.messages._directory, "require_room", do_nothing)
-            await stack.enter_async_context(client.subscribe("b"))
-            assert [await member.publish(topic, 1) for topic in ("a.1", "b")] == [1, 0]
-        await check_delivery(cluster, client, member)
-
-    cluster = run_cluster(scenario, 2, first=0, settings=SETTINGS)
-
-    assert (
-        sum(is_logged(note.what, "messages.subscriptions_rejected") for note in cluster.notes) == 1
-    )
-
-
 def test_watches_see_a_change_that_another_node_makes_right_after_entering() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -487,60 +320,6 @@ def test_watches_see_a_change_that_another_node_makes_right_after_entering() -> 
                 assert (change.kind, change.initial) == ("created", False)
 
     run_cluster(scenario, 4, first=3)
-
-
-def test_a_log_tail_sees_the_next_line_of_a_node_whose_clock_is_behind() -> None:
-    async def log(text: str = "a new remark") -> None:
-        recent.add(logging.LogRecord("shop", logging.INFO, "", 0, text, (), None))
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        cluster.shift_wall_clock(0, 1e9)
-        await log("an old remark")
-        clock = cluster[0]._kernel.runtime.clock
-        caller: Any = SimpleNamespace(clock=clock, timeout=5.0, confirm_start=log)
-        lines: Any = tail_logs(cluster[0], text="remark", caller=caller)
-        async with aclosing(lines):
-            assert (await anext(lines)).text == "a new remark"
-
-    run_cluster(scenario, 2, within=30.0)
-
-
-def test_late_copies_of_updates_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    received: list[tuple[SubscriptionDirectory, InterestUpdate]] = []
-    apply = SubscriptionDirectory._apply
-
-    def record(directory: SubscriptionDirectory, update: InterestUpdate) -> InterestAck:
-        received.append((directory, update))
-        return apply(directory, update)
-
-    monkeypatch.setattr(SubscriptionDirectory, "_apply", record)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        publisher, subscriber = cluster.nodes
-        await check_delivery(cluster, subscriber, publisher)
-        async with subscriber.subscribe("a"):
-            for directory, update in received:
-                apply(directory, update)
-                assert await publisher.publish("a", 1) == 1
-
-    run_cluster(scenario, 2)
-
-
-def test_a_name_that_is_added_again_survives_a_long_backlog_of_removals() -> None:
-    backlog = _SubscriptionBacklog(1, {})
-    known = {f"s{number}" for number in range(2 * UPDATE_SIZE)}
-    for name in sorted(known):
-        backlog.remove(name)
-    backlog.added["s0"] = Subscription(name="s0", patterns=("a",))
-
-    while backlog.added or backlog.removed:
-        removed, added = backlog.take()
-        known -= set(removed)
-        known |= {subscription.name for subscription in added}
-
-    assert known == {"s0"}
 
 
 def test_small_messages_do_not_overtake_large_ones() -> None:

@@ -11,21 +11,14 @@ import pytest
 import trio
 
 import microos
-from microos import MicroosError, RejectedError, Service, Settings
-from microos._admin.operations import operations
-from microos._admin.registry import AdminCaller
-from microos._base import limits
-from microos._base.codec import encode
+from microos import Event, MicroosError, RejectedError, Service, Settings
 from microos.errors import UnauthorizedError, UncertainError
-from microos.event._record import EventRecord
 from microos.settings import ShutdownSettings
-from microos.task._assignments import AssignmentFeed, PollAssignments
-from microos.task._commands import DelayEvent
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
-from tests.spans import trace_id_of
+from tests.tuning import set_limits
 
 pytestmark = pytest.mark.sim
 
@@ -91,41 +84,10 @@ def test_every_acknowledged_task_finishes_despite_crashes_and_partitions(seed: i
         for number in sorted({*range(60)} - cancelled):
             assert await client.tasks.get(f"t{number}").result(timeout=90.0) == 2 * number
         assert cancelled and {*runs} >= {*range(60)} - cancelled
-        cluster[0].tasks._store.state_machine.check()
+        cluster.check_invariants()
 
     services = lambda number: [mailer(runs, 0.5)] if number < 3 else []  # noqa: E731
     run_cluster(scenario, 4, first=3, seed=seed, services=services)
-
-
-def test_a_leader_that_crashes_right_after_publishing_an_event_causes_no_duplicates() -> None:
-    runs: list[int] = []
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        leader = cluster.leader()
-        events, other = cluster[leader].events, cluster[(leader + 1) % 3]
-        append, has_published = events._parts.writer.append, trio.Event()
-
-        async def append_and_hang(*arguments: Any, **options: Any) -> Any:
-            await append(*arguments, **options)
-            has_published.set()
-            await trio.sleep_forever()
-
-        events._parts.writer.append = append_and_hang  # type: ignore[method-assign]
-        due = other._kernel.runtime.clock.wall() + 1.0
-        handle = await other.tasks.enqueue(send, 1, at=due)
-        await other.events.topic("reminder").publish("call Ann", at=due)
-        await has_published.wait()
-        cluster.crash(leader)
-        await cluster.sleep(10.0)
-        cluster.start(3, client=True)
-
-        assert await handle.result(timeout=30.0) == 2
-        await cluster.sleep(5.0)
-        assert runs == [1]
-        assert [event.value for event in await other.events.search()] == ["call Ann"]
-
-    run_cluster(scenario, 4, first=3, services=on_machine(3, [mailer(runs)]))
 
 
 def test_tasks_wait_for_a_worker_and_results_expire() -> None:
@@ -194,7 +156,7 @@ def test_a_topic_at_its_quota_holds_back_only_its_own_delayed_events() -> None:
         await cluster.ready()
         node = cluster[0]
         await node.events.retention(quotas={"full": 1})
-        due = node._kernel.runtime.clock.wall() + 1.0
+        due = cluster.wall_clock(0) + 1.0
         await node.events.topic("full").publish("late", at=due)
         handle = await node.tasks.enqueue(send, 1, at=due)
 
@@ -204,34 +166,6 @@ def test_a_topic_at_its_quota_holds_back_only_its_own_delayed_events() -> None:
         assert [event.value for event in await node.events.search("full")] == ["late"]
 
     run_cluster(scenario, 1, services=lambda _: [mailer([])])
-
-
-def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        for number in (1, 2):
-            cluster.start(number, client=True)
-        await cluster.ready()
-        member, worker, producer = cluster.nodes
-        with producer._kernel.telemetry.recorder.span("internal", "checkout") as span:
-            handle = await producer.tasks.enqueue(send, 1, delay=45.0)
-        state_machines = [node.tasks._store.state_machine for node in cluster.nodes]
-        assert [len(state_machine.tasks) for state_machine in state_machines] == [1, 0, 0]
-
-        due, changed = (await handle.status()).due, member.tasks._store.changed
-        await cluster.sleep(43.0)
-        assert not changed.is_set()
-        assert await handle.result() == 2
-        # Polling would delay the task or its result by up to one interval.
-        assert 0 <= member._kernel.runtime.clock.wall() - due < 0.1
-        assert [len(state_machine.tasks) for state_machine in state_machines] == [1, 0, 0]
-
-        spans = (await member.traces.read(trace_id_of(span))).spans
-        enqueued, run = (each for each in spans if each.fields.get("task") == handle.id)
-        assert (enqueued.name, enqueued.node) == ("mailer.send", producer.name)
-        assert (run.name, run.node, run.parent) == ("mailer.send", worker.name, enqueued.id)
-
-    run_cluster(scenario, 3, first=1, seeds=1, services=on_machine(1, [mailer([])]))
 
 
 def test_a_backup_without_events_restores_scheduled_and_queued_tasks() -> None:
@@ -286,19 +220,16 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
             "interrupted",
             "succeeded",
         ]
-        (session,) = cluster[0].tasks._store.state_machine.workers.offers["mailer.send"]
-        with pytest.raises(UnauthorizedError, match="belongs to another node"):
-            await AssignmentFeed(cluster[1].tasks._store).poll(
-                PollAssignments(session, 0, frozenset())
-            )
 
         await cluster[1].tasks.enqueue(send, 3, id="later", delay=3600.0)
-        kernel = cluster[1]._kernel
         token = (await cluster[0].auth.issue("root", secret)).access_token
-        caller = AdminCaller(cluster[1], kernel.runtime.clock, kernel.access, 5.0, token)
-        await operations()["task.cancel"].invoke(caller, {"id": "later"})
+        await cluster.ask(1, "task.cancel", token=token, id="later")
         (record,) = cluster[0].auth.audit(limit=1)
-        assert (record.actor, record.action, record.node) == ("root", "cancel task", kernel.name)
+        assert (record.actor, record.action, record.node) == (
+            "root",
+            "cancel task",
+            cluster[1].name,
+        )
 
     def services(number: int) -> Sequence[Service]:
         return [[], [Service("web")]][number] if number < 2 else [mailer(runs, 10.0, attempts=1)]
@@ -311,12 +242,20 @@ def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually()
         await cluster.ready()
         node = cluster[0]
         await node.events.retention(seconds=2, quotas={"reminder": 2500})
+        published: list[Event[bytes]] = []
+
+        async def collect() -> None:
+            async with node.events.topic("reminder", bytes).subscribe() as events:
+                async for event in events:
+                    published.append(event)
+
+        cluster.start_soon(collect)
         await node.events.topic("reminder").publish_many([bytes(1000)] * 3, delay=1.0)
         for _ in range(10):
             await cluster.sleep(1.0)
             await node.events.topic("noise").publish(0)
 
-        assert len(node.tasks._store.state_machine.tasks) == 0
+        assert len(published) == 3
 
     run_cluster(scenario, 1)
 
@@ -324,7 +263,7 @@ def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually()
 def test_a_full_deduplication_window_does_not_hold_back_tasks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "EVENT_IDS_MAX", 0)
+    set_limits(monkeypatch, EVENT_IDS_MAX=0)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -332,39 +271,3 @@ def test_a_full_deduplication_window_does_not_hold_back_tasks(
         assert await (await cluster[0].tasks.enqueue(send, 1)).result(timeout=2.0) == 2
 
     run_cluster(scenario, 1, services=lambda _: [mailer([])])
-
-
-def test_a_delayed_event_is_forwarded_with_its_publishers_rights_and_no_others() -> None:
-    bank, received = Service("bank"), list[tuple[str, Any]]()
-
-    @bank.on("*")
-    async def on(value: Any, topic: str) -> None:
-        received.append((topic, value))
-
-    # This ends its own envelope, and starts one that swallows the rest of the batch.
-    rest = encode(b"s") + encode("") + encode(("news", "bank.on", 3, b"", ""))[:-2] + b"\x02"
-    forged = b"\x02\xc4\x00\xa0\x95" + encode(("payout", "bank.on", 1000, rest))[1 : -len(rest)]
-    events = [(b"\x01", b"s"), (forged, b"s"), (b"\x03", b"\xa2\xc2")]
-
-    async def scenario(cluster: Cluster) -> None:
-        await form_cluster(cluster)
-        await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
-        policy = cluster[0].auth.policy
-        await policy.allow("event.write/news", scope="", source="web")
-        await policy.allow("event.read/*", scope="")
-        await policy.set_mode("enforce")
-        await join_client(cluster, 1, "web")
-        await join_client(cluster, 2, "bank")
-        await cluster.sleep(1.0)
-        records = [
-            EventRecord("news", "", f"e{number}", 0, "web", data, span=span)
-            for number, (data, span) in enumerate(events)
-        ]
-        delayed = [DelayEvent(encode(each), 1.0, False) for each in records]
-        await cluster[1].tasks._store.submit(delayed, 5.0)
-        await cluster.sleep(1.0)
-
-        assert received == [("news", 1), ("news", forged), ("news", 3)]
-
-    services = [[], [Service("web")], [bank]]
-    run_cluster(scenario, 3, first=0, settings=SETTINGS, services=services.__getitem__)

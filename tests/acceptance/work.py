@@ -17,11 +17,10 @@ import msgspec
 import trio
 
 import microos
+from microos import Call, Service, current_call
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.router import Policy, Random
-from microos.service._current import Call, current_call
-from microos.service._service import Service
-from microos.service._serving import HandlerCall, Proceed
+from microos.service import HandlerCall
 from tests.sim.scenario import Cluster
 
 ONCE = microos.remote("work.once", returns=tuple[int, int])
@@ -58,7 +57,9 @@ class Work:
         self.runs: list[Run] = []
 
         @microos.middleware("handler")
-        async def decline(call: HandlerCall, proceed: Proceed) -> Any:
+        async def decline(
+            call: HandlerCall, proceed: Callable[[HandlerCall], Awaitable[Any]]
+        ) -> Any:
             machine = int(microos.current_node().name.removeprefix("n"))
             if call.endpoint in (ONCE.name, AGAIN.name) and machine in self.declining:
                 await self._run(machine, call.arguments[0], self.declining)
@@ -123,6 +124,23 @@ def spread_calls(node: microos.Node) -> None:
 def names(cluster: Cluster, machine: int, service: str = "work") -> set[str]:
     """Return the names of the nodes that serve `service`, as the given machine sees them."""
     return {instance.name for instance in cluster[machine].discovery.instances(service)}
+
+
+def counted(node: microos.Node, counter: str) -> int:
+    """Return how often something has happened on a node, such as `links.lost`."""
+    return node.statistics().counters.get(counter, 0)
+
+
+def running_handlers(node: microos.Node) -> int:
+    """Return the number of calls and messages that a node is handling."""
+    [queue] = [each for each in node.statistics().queues if each.name == "calls.running"]
+    return queue.size
+
+
+def links_lost(cluster: Cluster) -> int:
+    """Return how often the machines' latest nodes have lost a link, even if the run has ended."""
+    nodes = [machine.node for machine in cluster.machines if machine.node is not None]
+    return sum(counted(node, "links.lost") for node in nodes)
 
 
 async def fail_unavailable(id: int) -> None:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
+from microos.db._backend import BUILTIN_BACKENDS
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from tests.db.third_party import Dictionary
+
+if TYPE_CHECKING:
+    import pytest
 
 
 @contextmanager
@@ -29,8 +33,17 @@ class Server:
         self.deletes = True
         """Whether deleting rows succeeds."""
 
+    def count(self, table: str) -> int:
+        """Return the number of rows in a table, even if no node can reach the server."""
+        return len(self.rows._rows[table])
+
 
 SERVERS: dict[str, Server] = {}
+
+
+def register_backend(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let nodes serve `shared://` URLs until the test ends."""
+    monkeypatch.setitem(BUILTIN_BACKENDS, "shared", "tests.db.shared:Connection")
 
 
 class Connection:

@@ -13,9 +13,10 @@ import trio
 import microos
 from microos import Event, Service, Settings
 from microos._base import limits
+from microos.event._record import PARTITIONS, key_hash
 from microos.event._subscriber import ACCESS_CHECK_INTERVAL, ACCESS_CHECK_TIMEOUT
 from tests.acceptance.test_client import start_client
-from tests.acceptance.test_events import SETTINGS, TTL, Group, Run, joined, key_of, members
+from tests.acceptance.test_events import SETTINGS, TTL, Group, Run, joined, members
 from tests.log_events import logged_fields
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -23,6 +24,18 @@ pytestmark = pytest.mark.system
 
 HANDOVER = ACCESS_CHECK_INTERVAL + 2 * ACCESS_CHECK_TIMEOUT + 2.0
 """Seconds until a stalled consumer has left, including one command that times out locally."""
+
+
+def key_of(cluster: Cluster, machine: int) -> str:
+    """Return a key whose partition is assigned to the consumer on `machine`."""
+    node = cluster[machine]
+    state = node.events._parts.consumer_groups.state_machine.groups["mailer"]
+    names = {member: found.node for member, found in state.consumers}
+    for number in range(10_000):
+        owner = state.partitions[key_hash(str(number), 0) % PARTITIONS].owner
+        if owner is not None and names[owner] == node.name:
+            return str(number)
+    raise AssertionError(f"{node.name} has no partition")
 
 
 async def settled(cluster: Cluster, *groups: Group) -> None:

@@ -1,6 +1,6 @@
 """The Channels layer. Each layer stands for a process, because it has a node of its own.
 
-`tests/acceptance/test_mailboxes.py` covers expiry and outages, and `tests/proc/test_websockets.py`
+`tests/node/test_mailboxes.py` covers expiry and outages, and `tests/proc/test_websockets.py`
 real servers. The numbers of issues refer to channels_redis.
 """
 

@@ -26,12 +26,13 @@ from microos.ring.ring import ReplicaSet
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
 from microos.testing._sim.network import FaultProfile
 from microos.testing._sim.simulation import MILLISECOND, SECOND
-from tests.acceptance import test_kv_operations, test_routes, test_slow_links
+from tests.acceptance import test_kv_operations, test_routes
 from tests.cluster.calls import test_store_connection
-from tests.cluster.consensus import test_sender, test_sessions
+from tests.cluster.consensus import test_catch_up, test_sender, test_sessions
 from tests.cluster.formation import test_seed_names
 from tests.discovery import test_self_preservation
 from tests.kv import test_durable, test_store_channel, test_untrusted_store
+from tests.router import test_shared_failures
 from tests.sim import swarm as swarms
 from tests.sim.cores import CoresSimulation
 from tests.sim.disk_faults import corrupt
@@ -1052,7 +1053,7 @@ def split_dns(number: int) -> Outcome:
 
 def slow_link(number: int) -> Outcome:
     """Add a member behind a slow link while writes continue."""
-    test = test_slow_links.test_a_node_catches_up_after_one_snapshot
+    test = test_catch_up.test_a_node_catches_up_after_one_snapshot
     return _run_test(number, "raft.catch_up", lambda: test("member"))
 
 
@@ -1099,7 +1100,8 @@ def local_instance(number: int) -> Outcome:
 
 def reported(number: int) -> Outcome:
     """Cut one caller off from an instance that all others can reach."""
-    test = test_routes.test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it
+    tests = test_shared_failures
+    test = tests.test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it
     return _run_test(number, "router.reports", test)
 
 

@@ -10,7 +10,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from microos._base.types import region_of
+from microos._base.hashing import label_hash
+from microos._base.types import parse_address, region_of
+from microos._net import wire
+from microos._net.network import ByteStream
 from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
 from microos.service._service import Service
 from microos.settings import GossipSettings, Settings
@@ -85,6 +88,21 @@ class Cluster(simulated.Cluster):
     def outside_host(self, name: str = "client") -> MemoryHost:
         """Return a network host that is not a member of the cluster."""
         return self.hub.host(name, ip="10.0.9.9")
+
+    async def dial_control(self, number: int) -> ByteStream:
+        """Open an unencrypted control connection to a node, for a client that misbehaves."""
+        stream = await self.outside_host().dial(parse_address(self[number].address))
+        label = label_hash(self.settings.cluster)
+        await stream.send_all(wire.pack_preface(label, wire.FLAG_CONTROL))
+        return stream
+
+    def check_invariants(self) -> None:
+        """Let the parts of every running node assert their own invariants."""
+        for node in self.nodes:
+            node._kernel.calls.check()
+            node.router._routing.check()
+            node.config._state_machine.audit.check()
+            node.tasks._store.state_machine.check()
 
     def block_udp(self, senders: Iterable[int], receivers: Iterable[int]) -> None:
         """Drop the datagrams from `senders` to `receivers`, until `hub.udp_blocked` is cleared."""

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import trio
 
+from microos import Node
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._cluster.consensus.sessions.batch import CommandBatch
-from microos._node.node import Node
 from microos.errors import NoQuorumError, UnavailableError, UncertainError
 from microos.service import Service
 from tests.acceptance import test_untrusted_auth

@@ -9,12 +9,12 @@ import pytest
 import trio
 
 import microos
-from microos._base.types import NodeId
 from microos._cluster.consensus.client import group as observer
 from microos._cluster.consensus.feed import streamer
 from microos._cluster.consensus.feed.streamer import StateStreamer
 from microos._cluster.consensus.member import driver
 from microos._cluster.consensus.member.group import MemberGroup
+from microos.discovery import NodeId
 from tests.acceptance.test_client import following
 from tests.sim.scenario import Cluster, run_cluster
 

@@ -1,0 +1,73 @@
+"""How gossip treats leaves: their anchors, and their promotion to the probe ring."""
+
+from __future__ import annotations
+
+import pytest
+
+from microos.gossip.diagnostics import (
+    MemberSuspected,
+)
+from tests.acceptance.test_nat import ACCUSATIONS, announce_to_all, noted, start_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
+
+
+def test_a_client_with_a_bad_network_discredits_nobody_and_recovers() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.deny_inbound(5)
+        await start_client(cluster, 5)
+        await cluster.ready()
+        client_id = cluster[5]._kernel.node_id
+        anchors = cluster[0]._kernel.members.gossip.core.anchors(client_id)
+        first, second, _ = (n for n in range(5) if cluster[n].id in anchors)
+
+        cluster.break_link(5, first)
+        cluster.break_link(5, second, "reset")
+        await cluster.sleep(30.0)
+        assert not noted(cluster, "gossip.died")
+        await announce_to_all(cluster, first, "billing", 3.0)
+
+        cluster.partition([5], range(5))
+        await cluster.wait_until(lambda: cluster[5].statistics().members_alive == 1, 60.0)
+        cluster.heal()
+        await cluster.ready(20.0)
+        suspected = [n for n in cluster.notes if isinstance(n.what, MemberSuspected)]
+        assert {n.what.node_id for n in suspected if n.node != 5} == {client_id}  # type: ignore[attr-defined]
+
+    run_cluster(scenario, 6, seed=3, first=5)
+
+
+def test_a_client_that_reaches_none_of_its_anchors_stays_alive_and_informed() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.deny_inbound(5)
+        await start_client(cluster, 5)
+        await cluster.ready()
+        anchors = cluster[0]._kernel.members.gossip.core.anchors(cluster[5]._kernel.node_id)
+        unreachable = [n for n in range(5) if cluster[n].id in anchors]
+
+        cluster.partition([5], unreachable)
+        await cluster.sleep(20.0)
+
+        assert not noted(cluster, *ACCUSATIONS)
+        await announce_to_all(cluster, unreachable[0], "billing", 10.0)
+
+    run_cluster(scenario, 6, seed=4, first=5)
+
+
+def test_a_leaf_that_starts_to_serve_joins_the_ring() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start_client(cluster, 3)
+        client_id, gossip = cluster[3]._kernel.node_id, cluster[0]._kernel.members.gossip
+        await cluster.wait_until(lambda: gossip.address_book.is_leaf(client_id), 1.0)
+
+        cluster[3].discovery.announce("db.orders", port=5432)
+
+        await cluster.wait_until(lambda: client_id in gossip.core.probed_regularly(), 1.0)
+        await cluster.sleep(10.0)
+        assert not noted(cluster, *ACCUSATIONS, "gossip.udp_blocked")
+
+    run_cluster(scenario, 4, first=3)
