@@ -101,7 +101,8 @@ class TimerAlarm(Alarm):
     def _on_timer(self) -> None:
         now = self._clock.now()
         if self._catch_up_max and now > self._armed + STALL_THRESHOLD:
-            delay, self._armed = min(now - self._armed, self._catch_up_max), -inf
+            delay = min(now - self._armed, self._catch_up_max)
+            self._armed = -inf  # This keeps `check_by` from cutting the delay short.
             self._cancel = self._clock.call_at(now + delay, self._ring)
         else:
             self._ring()

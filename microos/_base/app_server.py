@@ -24,9 +24,9 @@ from microos._base import platform
 def has_reached_request_limit() -> bool:
     """Return whether the server is recycling this worker, and will therefore start another."""
     server = _signal_receiver()
-    with suppress(AttributeError, TypeError):
+    with suppress(AttributeError, TypeError):  # gunicorn
         return bool(server.nr >= server.max_requests)
-    with suppress(AttributeError, TypeError):
+    with suppress(AttributeError, TypeError):  # uvicorn, whose limit may be None
         return bool(server.server_state.total_requests >= server.config.limit_max_requests)
     return False
 
@@ -69,6 +69,7 @@ def _is_last_worker_exiting() -> bool:
     is_told_to_stop = not worker.alive or getattr(_signal_receiver(), "should_exit", False)
     if not (is_told_to_stop or has_reached_request_limit()):
         return False
+    # A newer worker would be our replacement, which is then running already.
     workers = platform.child_processes(worker.ppid)
     newest = max(workers, key=lambda each: (each.started_at, each.pid), default=None)
     return newest is not None and newest.pid == os.getpid()
@@ -151,6 +152,21 @@ def call_when_worker_exits(function: Callable[[], object]) -> None:
     worker.cfg.set("worker_exit", worker_exit)
 
 
+def _call_when_uvicorn_stops(function: Callable[[], object]) -> None:
+    """If uvicorn is loaded, call a function in a thread once its server has shut down."""
+    uvicorn = sys.modules.get("uvicorn.server")
+    if uvicorn is None:
+        return
+    shut_down = uvicorn.Server.shutdown
+
+    async def shut_down_and_call(*arguments: Any, **options: Any) -> None:
+        await shut_down(*arguments, **options)
+        await sys.modules["asyncio"].to_thread(function)
+
+    # We change the class, because uvicorn may load the application before it has a server.
+    uvicorn.Server.shutdown = shut_down_and_call
+
+
 def call_before_termination(function: Callable[[], object]) -> None:
     """Call a function once this server has stopped, before the interpreter begins to exit.
 
@@ -158,15 +174,7 @@ def call_before_termination(function: Callable[[], object]) -> None:
     hooks, so the caller must register the function there as well.
     """
     call_when_worker_exits(function)
-    if (uvicorn := sys.modules.get("uvicorn.server")) is not None:
-        # We change the class, because uvicorn may load the application before it has a server.
-        shut_down = uvicorn.Server.shutdown
-
-        async def shut_down_and_call(*arguments: Any, **options: Any) -> None:
-            await shut_down(*arguments, **options)
-            await sys.modules["asyncio"].to_thread(function)
-
-        uvicorn.Server.shutdown = shut_down_and_call
+    _call_when_uvicorn_stops(function)
     if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         with suppress(ValueError):  # Only the main thread can set a handler.
             signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
@@ -192,6 +200,7 @@ def fail_worker() -> bool:
 
 
 def _exit_with_failure() -> None:
+    """Run the other exit hooks, which `os._exit` would skip, and exit with status 1."""
     try:
         atexit.unregister(_exit_with_failure)
         atexit._run_exitfuncs()

@@ -17,6 +17,7 @@ def do_nothing(*_: object) -> None:
 @coroutine
 def in_context(context: Context, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await `running` in `context`, which is cheaper than starting a task for it."""
+    # This loop does what `await` does, except that it enters the context for each step.
     step: Any = running.send
     value = None
     while True:
@@ -25,6 +26,8 @@ def in_context(context: Context, running: Coroutine[Any, Any, T]) -> Generator[A
         except StopIteration as ended:
             return ended.value  # type: ignore[no-any-return]
         try:
-            step, value = running.send, (yield message)
+            value = yield message
+            step = running.send
         except BaseException as error:
-            step, value = running.throw, error
+            value = error
+            step = running.throw

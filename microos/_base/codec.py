@@ -77,25 +77,26 @@ class BatchDecoder(Generic[T]):
             RemoteProtocolError: If `data` is not an array, or holds more than `limit` messages.
         """
         try:
-            found: list[T] = self._all.decode(data)
+            messages: list[T] = self._all.decode(data)
             skipped = 0
         except DECODE_ERRORS:
-            found, skipped = self._one_by_one(data)
-        if len(found) + skipped > self._limit:
+            messages, skipped = self._one_by_one(data)
+        total = len(messages) + skipped
+        if total > self._limit:
             raise RemoteProtocolError(
-                f"expected at most {self._limit} messages in one packet, got {len(found) + skipped}"
+                f"expected at most {self._limit} messages in one packet, got {total}"
             )
-        return found, skipped
+        return messages, skipped
 
     def _one_by_one(self, data: bytes | memoryview) -> tuple[list[T], int]:
         try:
             parts = self._raw.decode(data)
         except DECODE_ERRORS as error:
             raise RemoteProtocolError(f"cannot decode the message array: {error}") from error
-        found: list[T] = []
+        messages: list[T] = []
         for part in parts:
             try:
-                found.append(self._one.decode(part))
+                messages.append(self._one.decode(part))
             except DECODE_ERRORS:
                 continue
-        return found, len(parts) - len(found)
+        return messages, len(parts) - len(messages)

@@ -74,10 +74,10 @@ class DeadlineQueue(Generic[K]):
 
     def due(self, now: float) -> list[K]:
         """Remove and return the expired keys, ordered by tick and then by insertion."""
-        found: list[K] = []
+        expired: list[K] = []
         while self._order and self._order[0] * self._tick <= now:
-            found += self._buckets.pop(heappop(self._order))
-        return found
+            expired += self._buckets.pop(heappop(self._order))
+        return expired
 
     @property
     def deadline(self) -> float:
@@ -101,7 +101,7 @@ class DeadlineQueue(Generic[K]):
     def _open(self, number: int) -> dict[K, None]:
         """Create a bucket, sweeping out empty buckets whenever the bucket count has doubled."""
         if len(self._buckets) >= self._buckets_max:
-            self._buckets = {number: bucket for number, bucket in self._buckets.items() if bucket}
+            self._buckets = {tick: keys for tick, keys in self._buckets.items() if keys}
             self._order = list(self._buckets)
             heapify(self._order)
             self._buckets_max = max(BUCKETS_MIN, 2 * len(self._buckets))

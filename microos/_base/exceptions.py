@@ -28,8 +28,9 @@ ORIGIN = "_origin"
 _BY_NAME = {
     name: kind
     for name, kind in vars(errors).items()
-    if isinstance(kind, type) and issubclass(kind, MicroosError) and kind is not SettingsError
+    if isinstance(kind, type) and issubclass(kind, MicroosError)
 }
+del _BY_NAME[SettingsError.__name__]  # Its constructor takes a list of problems, not a message.
 
 
 def error_from_name(name: str, message: str, reason: str) -> MicroosError:
@@ -50,8 +51,11 @@ def importable_name(module: str) -> str:
     if module not in ("__main__", "__mp_main__"):  # `multiprocessing` uses `__mp_main__`.
         return module
     script = sys.modules.get(module)
-    spec, path = getattr(script, "__spec__", None), getattr(script, "__file__", None)
-    return str(spec.name) if spec else PurePath(path or "__main__").stem
+    spec = getattr(script, "__spec__", None)
+    if spec:  # The script was started with `python -m`.
+        return str(spec.name)
+    path = getattr(script, "__file__", None)
+    return PurePath(path or "__main__").stem
 
 
 def is_microos_module(module: str) -> bool:
@@ -121,15 +125,18 @@ def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> 
     Cancellation, Ctrl-C and `sys.exit(0)` are only requests to stop and usually result in exit code
     0, so in those cases `failure` is raised instead.
     """
-    if (
-        isinstance(error, Exception | GeneratorExit)
-        or (isinstance(error, SystemExit) and error.code)
-        or (isinstance(error, BaseExceptionGroup) and error.subgroup(Exception))
-    ):
-        if error is not failure:
-            error.add_note(f"in addition, the node did not shut down cleanly: {failure}")
-    else:
+    if not _is_genuine_failure(error):
         raise failure from error
+    if error is not failure:
+        error.add_note(f"in addition, the node did not shut down cleanly: {failure}")
+
+
+def _is_genuine_failure(error: BaseException) -> bool:
+    if isinstance(error, Exception | GeneratorExit):
+        return True
+    if isinstance(error, SystemExit):
+        return bool(error.code)
+    return isinstance(error, BaseExceptionGroup) and error.subgroup(Exception) is not None
 
 
 def redact_pydantic_input(text: str) -> str:

@@ -17,7 +17,8 @@ from typing import Any
 
 def export_lazily(namespace: dict[str, Any]) -> None:
     """Install `__getattr__` and `__dir__` in the calling package, to load its `__all__` lazily."""
-    code, package = sys._getframe(1).f_code, namespace["__name__"]
+    package = namespace["__name__"]
+    package_code = sys._getframe(1).f_code  # It includes the imports that weren't executed.
 
     def __getattr__(name: str) -> object:
         if name not in namespace["__all__"]:
@@ -27,16 +28,17 @@ def export_lazily(namespace: dict[str, Any]) -> None:
             if (package == "microos" and name in PUBLIC_MODULES) or path in INTEGRATIONS:
                 return import_module(path)
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        module, original = _imports(code)[name]
+        module, original = _imports(package_code)[name]
         try:
             value = getattr(import_module(module), original)
         except ImportError as error:
             return _unavailable(f"{package}.{name}", error)
-        namespace[name] = value
+        namespace[name] = value  # Python only calls `__getattr__` for names that are missing.
         return value
 
     namespace["__getattr__"] = __getattr__
     namespace["__dir__"] = dir_of_exports(namespace)
+    # These two were only imported to set up the exports.
     namespace.pop("TYPE_CHECKING", None)
     del namespace["export_lazily"]
 
@@ -64,16 +66,20 @@ INTEGRATIONS = tuple(
 
 def _imports(code: CodeType) -> dict[str, tuple[str, str]]:
     """Return the module and original name of everything that `code` imports with `from`."""
-    # Read bytecode rather than source, which frozen applications don't ship.
-    found, module, original = {}, "", ""
+    # Read bytecode rather than source, which frozen applications don't ship. The statement
+    # `from a import b as c` compiles to IMPORT_NAME a, IMPORT_FROM b, STORE_NAME c.
+    imports = {}
+    module = ""
+    original = ""
     for instruction in get_instructions(code):
         if instruction.opname == "IMPORT_NAME":
             module = instruction.argval
         elif instruction.opname == "IMPORT_FROM":
             original = instruction.argval
         elif instruction.opname == "STORE_NAME" and original:
-            found[instruction.argval], original = (module, original), ""
-    return found
+            imports[instruction.argval] = (module, original)
+            original = ""
+    return imports
 
 
 def _unavailable(name: str, error: ImportError) -> object:

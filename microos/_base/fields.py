@@ -89,11 +89,11 @@ class FieldValidationError(Exception):
 def field_types(of: type) -> dict[str, Any]:
     """Map each field's dotted name to its annotation, with the top-level fields first."""
     hints = get_type_hints(of, include_extras=True)
-    found = {name: kind for name, kind in hints.items() if not is_section(kind)}
+    types = {name: kind for name, kind in hints.items() if not is_section(kind)}
     for name, kind in hints.items():
-        if name not in found:
-            found |= {f"{name}.{field}": inner for field, inner in field_types(kind).items()}
-    return found
+        if is_section(kind):
+            types |= {f"{name}.{field}": inner for field, inner in field_types(kind).items()}
+    return types
 
 
 def setting_types(of: type) -> dict[str, Any]:
@@ -117,18 +117,18 @@ def flatten(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[st
 
     Empty mappings are preserved so that their names can still be validated.
     """
-    given: dict[str, SourcedValue] = {}
+    flat: dict[str, SourcedValue] = {}
     for key, value in values.items():
         name = f"{prefix}{key}"
         if isinstance(value, Section):
             for field, item in msgspec.structs.asdict(value).items():
                 path = f"{name}.{field}"
-                given[path] = SourcedValue(_as_items(path, item), source, is_from_section=True)
+                flat[path] = SourcedValue(_as_items(path, item), source, is_from_section=True)
         elif name not in TABLES and isinstance(value, Mapping) and value:
-            given.update(flatten(value, source, f"{name}."))
+            flat.update(flatten(value, source, f"{name}."))
         else:
-            given[name] = SourcedValue(_as_items(name, value), source)
-    return given
+            flat[name] = SourcedValue(_as_items(name, value), source)
+    return flat
 
 
 def _as_items(name: str, value: Any) -> Any:
@@ -173,13 +173,14 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
     value = given.value
     if isinstance(value, str) and _is_duration(kind):
         seconds = duration_seconds(value)
-        value = value if seconds is None else seconds
+        if seconds is not None:
+            value = seconds
     try:
         return msgspec.convert(value, kind, strict=given.strict, dec_hook=_as_path)
     except msgspec.ValidationError:
-        found = "an invalid value (redacted)" if is_secret(kind, value) else repr(given.value)
+        shown = "an invalid value (redacted)" if is_secret(kind, value) else repr(given.value)
         raise FieldValidationError(
-            f"{name}{given.where}: expected {describe_type(kind)}, got {found}"
+            f"{name}{given.where}: expected {describe_type(kind)}, got {shown}"
         ) from None
 
 
@@ -211,7 +212,9 @@ def unknown_field_error(
 def is_secret(kind: Any, value: object = "") -> bool:
     """Return whether a value of this type must be redacted."""
     marks = get_args(kind)[1:] if get_origin(kind) is Annotated else ()
-    return SECRET in marks or (URL in marks and any(mark in str(value) for mark in "@?"))
+    if SECRET in marks:
+        return True
+    return URL in marks and ("@" in str(value) or "?" in str(value))
 
 
 def _is_duration(kind: Any) -> bool:
@@ -222,8 +225,8 @@ def describe_type(kind: Any) -> str:
     """Describe the values that a field accepts, such as "an integer >= 0"."""
     if get_origin(kind) is Annotated:
         inner, *metas = get_args(kind)
-        ranges = [text for meta in metas if (text := meta.description or _describe_range(meta))]
-        return " ".join([describe_type(inner), *ranges])
+        constraints = [meta.description or _describe_range(meta) for meta in metas]
+        return " ".join([describe_type(inner), *filter(None, constraints)])
     if get_origin(kind) is Literal:
         return f"one of {', '.join(get_args(kind))}"
     if get_origin(kind) in (Union, UnionType):
@@ -268,34 +271,39 @@ def to_commented_toml(value: Any) -> str:
 
     Secret fields and fields set to `None` are commented out, and preset-only fields are omitted.
     """
-    about = _collect_descriptions(type(value))
+    descriptions = _collect_descriptions(type(value))
     lines: list[str] = []
-    section = ""
+    current_section = ""
     for name, kind in setting_types(type(value)).items():
-        top, _, field = name.rpartition(".")
-        if top != section:
-            section = top
-            lines += ["", f"[{section}]", *_to_comment(about[section])]
-        current = get_field(value, name)
+        section, _, field = name.rpartition(".")
+        if section != current_section:
+            current_section = section
+            lines += ["", f"[{section}]", *_to_comment(descriptions[section])]
         allowed = describe_type(kind)
-        lines += ["", *_to_comment(about.get(name, "")), f"# {allowed[0].upper()}{allowed[1:]}."]
-        if current is None:
-            lines.append(f"# {field} is not set")
-        elif is_secret(kind, current) and current:
-            lines.append(f"# {field} is set (redacted)")
-        else:
-            lines.append(f"{field} = {_to_toml(current)}")
+        lines.append("")
+        lines += _to_comment(descriptions.get(name, ""))
+        lines.append(f"# {allowed[0].upper()}{allowed[1:]}.")
+        lines.append(_to_assignment(field, kind, get_field(value, name)))
     return "\n".join(lines) + "\n"
+
+
+def _to_assignment(field: str, kind: Any, value: Any) -> str:
+    if value is None:
+        return f"# {field} is not set"
+    if is_secret(kind, value) and value:
+        return f"# {field} is set (redacted)"
+    return f"{field} = {_to_toml(value)}"
 
 
 def _collect_descriptions(of: type) -> dict[str, str]:
     """Map the dotted name of each field and section to its docstring."""
-    found = dict(field_docstrings(of))
+    descriptions = dict(field_docstrings(of))
     for name, kind in get_type_hints(of).items():
         if is_section(kind):
-            found[name] = inspect.cleandoc(kind.__doc__ or "").partition("\n\nExample:")[0]
-            found |= {f"{name}.{field}": text for field, text in field_docstrings(kind)}
-    return found
+            docstring = inspect.cleandoc(kind.__doc__ or "")
+            descriptions[name], _, _ = docstring.partition("\n\nExample:")
+            descriptions |= {f"{name}.{field}": text for field, text in field_docstrings(kind)}
+    return descriptions
 
 
 def field_docstrings(of: Any) -> Iterator[tuple[str, str]]:
@@ -310,6 +318,7 @@ def field_docstrings(of: Any) -> Iterator[tuple[str, str]]:
         return
     (tree,) = ast.parse(source).body
     assert isinstance(tree, ast.ClassDef)
+    # A field's docstring is a string literal that directly follows its annotation.
     for statement, following in zip(tree.body, tree.body[1:], strict=False):
         match statement, following:
             case (

@@ -50,7 +50,7 @@ def exit_child(error: BaseException | None) -> NoReturn:
         atexit._run_exitfuncs()
         sys.stdout.flush()
         sys.stderr.flush()
-    finally:
+    finally:  # Not even a failure to write may let the child return to its caller.
         os._exit(status)
 
 

@@ -54,19 +54,42 @@ def parse_url(url: str) -> KafkaUrl:
     scheme, _, rest = url.partition("://")
     authority, _, query = rest.partition("?")
     login, _, servers = authority.removesuffix("/").rpartition("@")
-    for server in servers.split(","):
-        found = re.fullmatch(r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::([0-9]{1,5}))?", server)
-        if found is None or int(found[1] or 0) > 65535:
-            raise ValueError(
-                "expected a URL such as kafka://HOST:PORT,HOST:PORT, in which special characters "
-                "of the password are percent-encoded"
-            )
+    _check_servers(servers)
+
     transport = "SSL" if scheme == "kafkas" else "PLAINTEXT"
     options = {**_DEFAULTS, "bootstrap.servers": servers, "security.protocol": transport}
     if login:
         user, _, password = login.partition(":")
         options["security.protocol"] = f"SASL_{transport}"
         options |= {"sasl.username": unquote(user), "sasl.password": unquote(password)}
+    options |= _parse_query(query)
+    # librdkafka accepts this option under two names, and its own default is Kerberos.
+    if "sasl.username" in options and "sasl.mechanisms" not in options:
+        options.setdefault("sasl.mechanism", "PLAIN")
+    _check_security(scheme, options)
+
+    # The remaining options are ours, so librdkafka must not see them.
+    prefix = options.pop("prefix", "")
+    if prefix and not LEGAL_TOPIC.fullmatch(prefix):
+        raise ValueError("prefix may contain only ASCII letters, digits, `.`, `_` and `-`")
+    partitions = _parse_count(options.pop("partitions", "12"))
+    replicas = _parse_count(options.pop("replicas")) if "replicas" in options else None
+    return KafkaUrl(options, prefix, partitions, replicas)
+
+
+def _check_servers(servers: str) -> None:
+    """Reject anything but a list of host names or IP addresses, each with an optional port."""
+    for server in servers.split(","):
+        match = re.fullmatch(r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::(?P<port>[0-9]{1,5}))?", server)
+        if match is None or int(match["port"] or 0) > 65535:
+            raise ValueError(
+                "expected a URL such as kafka://HOST:PORT,HOST:PORT, in which special characters "
+                "of the password are percent-encoded"
+            )
+
+
+def _parse_query(query: str) -> dict[str, str]:
+    options = {}
     for pair in filter(None, query.split("&")):
         name, has_value, value = pair.partition("=")
         if not has_value:
@@ -74,15 +97,7 @@ def parse_url(url: str) -> KafkaUrl:
         if name.removeprefix("topic.") in _RESERVED:
             raise ValueError(f"microos sets the option {name} itself; remove it from the URL")
         options[name] = unquote(value)
-    if "sasl.username" in options and "sasl.mechanisms" not in options:
-        options.setdefault("sasl.mechanism", "PLAIN")
-    _check_security(scheme, options)
-    prefix = options.pop("prefix", "")
-    if prefix and not LEGAL_TOPIC.fullmatch(prefix):
-        raise ValueError("prefix may contain only ASCII letters, digits, `.`, `_` and `-`")
-    partitions = _parse_count(options.pop("partitions", "12"))
-    replicas = _parse_count(options.pop("replicas")) if "replicas" in options else None
-    return KafkaUrl(options, prefix, partitions, replicas)
+    return options
 
 
 def _check_security(scheme: str, options: dict[str, str]) -> None:

@@ -8,11 +8,11 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 def parse_ip(text: str) -> IPv4Address | IPv6Address | None:
     """Return an IP address, or None if the string isn't one."""
     try:
-        found = ip_address(text)
+        ip = ip_address(text)
     except ValueError:
         return None
     # A dual-stack socket reports 10.0.0.1 as ::ffff:10.0.0.1.
-    return getattr(found, "ipv4_mapped", None) or found
+    return getattr(ip, "ipv4_mapped", None) or ip
 
 
 def client_of(address: str) -> str:
@@ -26,8 +26,8 @@ def network_of(address: str) -> str:
 
 
 def _prefix(address: str, ipv4_length: int, ipv6_length: int) -> str:
-    found = parse_ip(address)
-    if found is None:
+    ip = parse_ip(address)
+    if ip is None:
         return address
-    length = ipv4_length if found.version == 4 else ipv6_length
-    return str(ip_network((found.packed, length), strict=False)).removesuffix("/32")
+    length = ipv4_length if ip.version == 4 else ipv6_length
+    return str(ip_network((ip.packed, length), strict=False)).removesuffix("/32")

@@ -35,7 +35,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from math import ceil, inf
-from operator import mul
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,8 +48,11 @@ ROOT = 0
 SOCKET_PATH_MAX = 103 if IS_MACOS else 107
 """The maximum length of a Unix socket's path, in bytes."""
 
-MACOS_DESCRIPTORS_DEFAULT, MACOS_DESCRIPTORS_MAX = 256, 10_240
-"""The default soft limit on open files, and the highest one that every release accepts."""
+MACOS_DESCRIPTORS_DEFAULT = 256
+"""The default soft limit on open files."""
+
+MACOS_DESCRIPTORS_MAX = 10_240
+"""The highest soft limit that every release accepts."""
 
 TOOL_TIMEOUT = 10.0
 """Seconds to wait for `ps` or `sysctl`."""
@@ -67,8 +69,14 @@ _TCP_INFO = struct.Struct("xxBB")
 _CREDENTIALS = struct.Struct("iII")
 """The PID, UID and GID in `struct ucred`."""
 
-_STATE, _PARENT, _FLAGS, _THREADS, _START_TIME, _SIZE, _START_STACK = 3, 4, 9, 20, 22, 23, 28
-"""Field numbers in /proc/PID/stat."""
+# Field numbers in /proc/PID/stat.
+_STATE = 3
+_PARENT = 4
+_FLAGS = 9
+_THREADS = 20
+_START_TIME = 22
+_SIZE = 23
+_START_STACK = 28
 
 _PF_FORKNOEXEC = 0x40
 """Linux's process flag for "forked but didn't exec" (linux/sched.h), which `ps` shows as 1."""
@@ -137,7 +145,9 @@ def _create_memory_file() -> int | None:
 @contextmanager
 def private_file(data: bytes) -> Iterator[str]:
     """Write data to a temporary file, in memory if possible, and yield its path."""
-    if (PROC / "self/fd").exists() and (descriptor := _create_memory_file()) is not None:
+    # A file in memory only has a path if there is /proc.
+    descriptor = _create_memory_file() if (PROC / "self/fd").exists() else None
+    if descriptor is not None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
@@ -194,9 +204,9 @@ def try_socket_option(sock: socket.socket, level: int, option: int, value: int |
 def grow_receive_buffer(sock: socket.socket, size: int) -> None:
     """Enlarge a socket's receive buffer toward `size` bytes, as far as the system allows."""
     # Linux caps the size silently, whereas macOS rejects one that exceeds its limit.
-    while size >= 1 << 16 and not try_socket_option(
-        sock, socket.SOL_SOCKET, socket.SO_RCVBUF, size
-    ):
+    while size >= 1 << 16:
+        if try_socket_option(sock, socket.SOL_SOCKET, socket.SO_RCVBUF, size):
+            return
         size //= 2
 
 
@@ -213,8 +223,9 @@ def peer_user_id(sock: socket.socket) -> int | None:
     """Return the user at the other end of a Unix socket, or None if the system doesn't tell."""
     if hasattr(socket, "SO_PEERCRED"):
         with suppress(OSError):
-            found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            return int(_CREDENTIALS.unpack(found)[1])
+            packed = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            _, user_id, _ = _CREDENTIALS.unpack(packed)
+            return int(user_id)
     return None
 
 
@@ -222,21 +233,23 @@ def peer_process_id(sock: socket.socket) -> int | None:
     """Return the process at the other end of a Unix socket, or None if the system doesn't tell."""
     with suppress(OSError):
         if hasattr(socket, "SO_PEERCRED"):
-            found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            return int(_CREDENTIALS.unpack(found)[0])
+            packed = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            pid, _, _ = _CREDENTIALS.unpack(packed)
+            return int(pid)
         return sock.getsockopt(0, 2)  # SOL_LOCAL and LOCAL_PEERPID, on macOS.
     return None
 
 
 def interface_addresses() -> list[str]:
     """Return the primary IPv4 address of each network interface."""
-    found = []
+    addresses = []
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, name in socket.if_nameindex():
             with suppress(OSError):
                 request = fcntl.ioctl(sock, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
-                found.append(socket.inet_ntoa(request[20:24]))
-    return found
+                # The address follows the 16-byte name, the address family and the port.
+                addresses.append(socket.inet_ntoa(request[20:24]))
+    return addresses
 
 
 # This machine and this process.
@@ -271,7 +284,8 @@ def resident_memory() -> int:
         with open(f"{PROC}/self/statm", "rb", buffering=0) as file:
             return int(file.read(256).split()[1]) * resource.getpagesize()
     except OSError:
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if IS_MACOS else 1024)
+        unit = 1 if IS_MACOS else 1024
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
 
 
 def available_cpus() -> int:
@@ -388,12 +402,13 @@ def child_processes(pid: int) -> list[ProcessInfo]:
     """Describe the children of a process."""
     if not _has_proc():
         return [each for each in _list_processes("-A") if each.parent_pid == pid]
-    return [
-        child
-        for thread in (PROC / f"{pid}/task").glob("*")
-        for number in _read_proc(pid, f"task/{thread.name}/children").split()
-        if (child := process_info(int(number))) is not None
-    ]
+    children = []
+    for thread in (PROC / f"{pid}/task").glob("*"):  # Linux lists each thread's children apart.
+        for child_pid in _read_proc(pid, f"task/{thread.name}/children").split():
+            child = process_info(int(child_pid))
+            if child is not None:
+                children.append(child)
+    return children
 
 
 def _has_proc() -> bool:
@@ -410,7 +425,8 @@ def _read_proc(pid: int | str, name: str) -> str:
 def _stat(pid: int | str) -> dict[int, str]:
     """Return the fields of /proc/PID/stat by number, or an empty dict if the process is gone."""
     # The command name is in parentheses and may contain spaces.
-    return dict(enumerate(_read_proc(pid, "stat").rpartition(")")[2].split(), start=_STATE))
+    _, _, after_name = _read_proc(pid, "stat").rpartition(")")
+    return dict(enumerate(after_name.split(), start=_STATE))
 
 
 def _start_time(stat: dict[int, str]) -> float:
@@ -419,29 +435,50 @@ def _start_time(stat: dict[int, str]) -> float:
 
 def _list_processes(*selection: str) -> Iterator[ProcessInfo]:
     """Describe processes with `ps`, which unlike psutil also tells whether they called exec."""
-    from calendar import timegm  # Keeps the command line fast.
-
     columns = ("pid", "ppid", "state", "flags", "time", "lstart", "command")
     output = _run_tool("ps", "-ww", *selection, *(f"-o{name}=" for name in columns))
     for line in output.splitlines():
         with suppress(ValueError):
-            pid, parent_pid, state, flags, cpu_time, _, *rest = line.split()
-            # The CPU time is formatted as [[DD-]HH:]MM:SS[.ss].
-            parts = map(float, reversed(cpu_time.replace("-", ":").split(":")))
-            used = sum(map(mul, parts, (1, 60, 3600, 86_400)))
-            # `strptime` would expect the month's name in the application's locale.
-            month, day, clock, year, *command = rest
-            number = "JanFebMarAprMayJunJulAugSepOctNovDec".index(month) // 3 + 1
-            yield ProcessInfo(
-                int(pid),
-                int(parent_pid),
-                is_zombie=state.startswith("Z"),
-                is_forked=not int(flags, 16) & _P_EXEC if IS_MACOS else bool(int(flags) & 1),
-                started_at=timegm((int(year), number, int(day), *map(int, clock.split(":")))),
-                command_line=" ".join(command),
-                # A runnable process may have been waiting for a CPU ever since it started.
-                runnable_seconds=inf if state.startswith("R") else used,
-            )
+            yield _parse_ps_line(line)
+
+
+def _parse_ps_line(line: str) -> ProcessInfo:
+    """Parse a line such as `71 1 S 4004 0:01.50 Mon Jan 5 10:00:00 2026 python app.py`."""
+    pid, parent_pid, state, flags, cpu_time, *rest = line.split()
+    _weekday, month, day, clock, year, *command = rest
+    if IS_MACOS:
+        is_forked = not int(flags, 16) & _P_EXEC
+    else:
+        is_forked = bool(int(flags) & 1)  # See `_PF_FORKNOEXEC`.
+    runnable_seconds = _parse_cpu_time(cpu_time)
+    if state.startswith("R"):
+        runnable_seconds = inf  # It may have been waiting for a CPU ever since it started.
+    return ProcessInfo(
+        int(pid),
+        int(parent_pid),
+        is_zombie=state.startswith("Z"),
+        is_forked=is_forked,
+        started_at=_parse_start_time(year, month, day, clock),
+        command_line=" ".join(command),
+        runnable_seconds=runnable_seconds,
+    )
+
+
+def _parse_cpu_time(text: str) -> float:
+    """Convert `[[DD-]HH:]MM:SS[.ss]` to seconds."""
+    parts = reversed(text.replace("-", ":").split(":"))
+    units = (1, 60, 3600, 86_400)
+    return sum(float(part) * unit for part, unit in zip(parts, units, strict=False))
+
+
+def _parse_start_time(year: str, month: str, day: str, clock: str) -> float:
+    """Convert the parts of a date in UTC to Unix time."""
+    from calendar import timegm  # Keeps the command line fast.
+
+    # `strptime` would expect the month's name in the application's locale.
+    month_number = "JanFebMarAprMayJunJulAugSepOctNovDec".index(month) // 3 + 1
+    hour, minute, second = map(int, clock.split(":"))
+    return timegm((int(year), month_number, int(day), hour, minute, second))
 
 
 def release_free_memory() -> None:

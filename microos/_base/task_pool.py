@@ -62,6 +62,7 @@ class TaskPool:
     async def _work(self) -> None:
         """Run jobs, and exit when there are none and enough other workers are idle."""
         self._starting -= 1
+        # Consecutive jobs share a cancel scope, and the outer loop replaces it when necessary.
         while True:
             try:
                 with trio.CancelScope() as scope:
@@ -98,16 +99,22 @@ class TaskPool:
         """Run a job in a fresh context, waking workers for the queued jobs whenever it blocks."""
         context = Context()
         running = job(scope, *arguments)
-        step, value = running.send, None
+        # This loop does what `await` does, but it runs each step in the job's context, and gets to
+        # act whenever the job is about to block.
+        step: Any = running.send
+        value = None
         while True:
             try:
                 message = context.run(step, value)
             except StopIteration:
                 return
+            # The job may block for a long time, so every queued job needs a worker of its own.
             while self._starting < len(self._jobs):
                 self._wake_worker()
             try:
-                step, value = running.send, (yield message)
+                value = yield message
+                step = running.send
             # trio throws an exception into a job that awaits a non-trio awaitable.
             except BaseException as error:
-                step, value = running.throw, error
+                value = error
+                step = running.throw

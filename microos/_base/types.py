@@ -180,13 +180,15 @@ def parse_port_range(text: str) -> PortRange:
     """
     match = re.fullmatch(r"(\[[^\[\]]+\]|[^:\[\]]*)(?::([0-9]{1,5})(?:-([0-9]{1,5}))?)?", text)
     if match is None:
-        with suppress(ValueError):
+        with suppress(ValueError):  # An IPv6 address needs no brackets if it has no port.
             return PortRange(str(ipaddress.IPv6Address(text)))
     else:
-        first = int(match[2] or 0)
-        last = int(match[3] or first)
-        if last == first == 0 or 0 < first <= last <= 65535:
-            return PortRange(match[1].strip("[]"), first, last)
+        host, first_text, last_text = match.groups()
+        first = int(first_text or 0)
+        last = int(last_text or first)
+        is_any_port = first == last == 0
+        if is_any_port or 0 < first <= last <= 65535:
+            return PortRange(host.strip("[]"), first, last)
     raise ValueError(f"expected HOST:PORT or HOST:FIRST-LAST, got {text!r}")
 
 
@@ -237,4 +239,7 @@ def is_remote_ip(host: str) -> bool:
 def is_secure_url(url: str) -> bool:
     """Return whether a URL uses HTTPS, or HTTP on loopback, and has no credentials or fragment."""
     match = re.fullmatch(r'(https?)://([\w.-]+|\[[\w:.]+\])(:\d+)?([/?][!"$-~]*)?', url, re.ASCII)
-    return match is not None and (match[1] == "https" or is_loopback(f"{match[2]}:80"))
+    if match is None:
+        return False
+    scheme, host = match.group(1, 2)
+    return scheme == "https" or is_loopback(f"{host}:80")

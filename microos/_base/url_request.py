@@ -19,16 +19,16 @@ def request_for(url: str, headers: dict[str, str], body: bytes | None = None) ->
     """
     try:
         parts = urlsplit(url)
-        _ = parts.port
+        _ = parts.port  # Reading the port validates it.
         is_valid = url.isprintable() and " " not in url
     except ValueError:
         is_valid = False
     if not is_valid:
         raise ValueError(f"invalid URL {redact_url(url)!r}; percent-encode its special characters")
-    request = Request(
-        parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl(), body, headers
-    )
+    _, _, server = parts.netloc.rpartition("@")
+    request = Request(parts._replace(netloc=server).geturl(), body, headers)
     if parts.username is not None:
         login = unquote(f"{parts.username}:{parts.password or ''}").encode()
+        # An ordinary header would follow a redirect, possibly to another host.
         request.add_unredirected_header("Authorization", f"Basic {b64encode(login).decode()}")
     return request

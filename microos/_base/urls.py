@@ -22,15 +22,21 @@ def redact_urls(text: str) -> str:
     """Redact the userinfo and secret query parameters of all URLs and request paths in `text`."""
     if "://" in text:
         text = re.sub(_USERINFO, f"://{REDACTED}@", text)
-    return re.sub(_SECRET_PARAMETER, rf"\1{REDACTED}", text) if "?" in text or "#" in text else text
+    if "?" in text or "#" in text:
+        text = re.sub(_SECRET_PARAMETER, rf"\1{REDACTED}", text)
+    return text
 
 
 def redact_url(url: str) -> str:
     """Redact the userinfo and the entire query of one URL, which may be malformed."""
     head, at, tail = url.rpartition("@")
     if at:
-        scheme = re.match(r"[\w+.-]+://", head)
-        # After a question mark, the at sign may be part of either the password or the query.
-        url = f"{scheme[0] if scheme else ''}{REDACTED}{'' if '?' in head else at + tail}"
+        match = re.match(r"[\w+.-]+://", head)
+        scheme = match[0] if match else ""
+        url = f"{scheme}{REDACTED}"
+        # After a question mark, the at sign may be part of either the password or the query. In the
+        # latter case, what follows it is secret too.
+        if "?" not in head:
+            url += f"@{tail}"
     base, mark, _ = url.partition("?")
     return f"{base}?{REDACTED}" if mark else base

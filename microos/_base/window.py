@@ -46,7 +46,9 @@ class TransferWindow:
         self._may_grow = delay < self._delay_max / 2
         # A message that was sent before the last reduction says nothing about its effect.
         if delay > self._delay_max and sent_at >= self._halved_at:
-            self.size, self._halved_at = max(min(WINDOW_MIN, self.size), self.size // 2), now
+            size_min = min(WINDOW_MIN, self.size)  # `size_max` may be below `WINDOW_MIN`.
+            self.size = max(size_min, self.size // 2)
+            self._halved_at = now
 
     def acknowledge(self, size: int, in_flight: int) -> None:
         """Record that `size` bytes have arrived, out of the `in_flight` that were under way."""

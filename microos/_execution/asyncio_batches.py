@@ -75,7 +75,8 @@ class AsyncioBatchRunner(Generic[J]):
             waiter = running.send(None)
         except StopIteration:
             return
-        threads = self._threads[job] = ExecutorJobs(job)
+        threads = ExecutorJobs(job)
+        self._threads[job] = threads
         await threads.watch_rest(running, waiter)
 
     def _after_first_steps(self, jobs: Sequence[J]) -> None:
@@ -83,7 +84,7 @@ class AsyncioBatchRunner(Generic[J]):
         ended = []
         for job in jobs:
             task = self._tasks.get(job)
-            if task is None:
+            if task is None:  # A signal handler interrupted `_create_tasks`.
                 ended.append(job)
             elif task.done() and job not in self._threads:
                 del self._tasks[job]
@@ -96,10 +97,12 @@ class AsyncioBatchRunner(Generic[J]):
     def _on_task_done(self, job: J, task: asyncio.Task[None]) -> None:
         del self._tasks[job]
         threads = self._threads.pop(job, None)
-        if threads is not None and (job.is_cancelled or job.was_interrupted or task.cancelled()):
+        was_cut_short = job.is_cancelled or job.was_interrupted or task.cancelled()
+        if threads is not None and was_cut_short:
+            # The job lasts as long as any thread that it was awaiting.
             threads.after_abandoned(partial(self._report, [job]))
             return
-        if not self._ended:
+        if not self._ended:  # The first job to end schedules the report for all of them.
             self._loop.call_soon(self._report_iteration)
         self._ended.append(job)
 

@@ -94,10 +94,15 @@ class AsyncioCancelScope:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> bool:
-        task, self.task = self.task, None
+        task = self.task
         assert task is not None
+        self.task = None  # From now on, `cancel` must leave the task alone.
         self.on_exit()
-        is_only_cause = self._is_cancelled and task.uncancel() <= self._earlier_cancellations
+        if not self._is_cancelled:
+            return False
+        # Withdraw our request, as `asyncio.timeout` does. If someone else has cancelled the task
+        # during the block as well, the exception is theirs and has to propagate.
+        is_only_cause = task.uncancel() <= self._earlier_cancellations
         return is_only_cause and kind is asyncio.CancelledError
 
 
@@ -230,10 +235,10 @@ class AsyncioScheduler(ForeignScheduler):
             raise asyncio.CancelledError
 
     def handler_failure(self, error: BaseException) -> Exception:
-        if isinstance(error, GeneratorExit) or (
-            isinstance(error, asyncio.CancelledError)
-            and asyncio.current_task() in _cancelled_by_microos
-        ):
+        if isinstance(error, GeneratorExit):  # The coroutine is being closed, and can't continue.
+            raise error
+        is_cancellation = isinstance(error, asyncio.CancelledError)
+        if is_cancellation and asyncio.current_task() in _cancelled_by_microos:
             raise error
         activity = current_activity.get()
         if activity is not None and _is_interruption(error):

@@ -76,7 +76,7 @@ class NodeBatchRunner(Generic[J]):
         finally:
             del self._scopes[job]  # The pool passes the scope on to its next job.
             job.end(self)
-            if not self._ended:
+            if not self._ended:  # The first job to end schedules the report for all of them.
                 self._pool.start(self._report)
             self._ended.append(job)
 

@@ -92,6 +92,7 @@ class BlockingScheduler(ForeignScheduler):
         self.is_closed = True
         self._wakeup_reader.close()
         self._wakeup_writer.close()
+        # Another thread may be emptying the queue too, so we can't check its length first.
         with suppress(IndexError):
             while True:
                 self._soon.popleft()()
@@ -103,6 +104,7 @@ class BlockingScheduler(ForeignScheduler):
     def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:
         timer = [at, next(self._sequence), fn]
         heappush(self._timers, timer)
+        # Removing an entry from a heap is slow, so cancelling only clears the timer's function.
         return partial(timer.__setitem__, 2, None)
 
     def timeout_at(self, at: float) -> NoReturn:
@@ -131,16 +133,30 @@ class BlockingScheduler(ForeignScheduler):
         if soon:
             timeout = 0.0
         elif timers:
-            until_timer = timers[0][0] - self.now()
+            due_at, _, _ = timers[0]
+            until_timer = due_at - self.now()
             if until_timer < timeout:
                 timeout = max(0.0, until_timer)
+
+        # A callback may stop watching a descriptor whose event we have yet to handle, so each one
+        # is looked up just before its turn.
         for descriptor, events in self._poll.poll(timeout * 1000.0):
             if events & POLLOUT and descriptor in self._writers:
                 self._writers[descriptor]()
+            # Errors and hang-ups go to the reader too, which finds out about them when it reads.
             if events != POLLOUT and descriptor in self._readers:
                 self._readers[descriptor]()
+
         while soon:
             soon.popleft()()
-        while timers and (timers[0][2] is None or timers[0][0] <= self.now()):
-            if (function := heappop(timers)[2]) is not None:
+
+        # Timers come last, so that a response that has arrived takes precedence over its timeout.
+        while timers:
+            due_at, _, function = timers[0]
+            if function is None:  # The timer was cancelled.
+                heappop(timers)
+            elif due_at <= self.now():
+                heappop(timers)
                 function()
+            else:
+                break

@@ -68,7 +68,8 @@ class using_node:
 
     def __enter__(self) -> None:
         self._previous = hosting_node.get()
-        hosting_node.set(self._previous if self._node is None else self._node)
+        if self._node is not None:
+            hosting_node.set(self._node)
 
     def __exit__(self, *_: object) -> None:
         # Test fixtures may end a lifespan in another context, where a token would be invalid.

@@ -85,6 +85,8 @@ class DataPaths(Generic[P]):
                 return operation(self.loop, *arguments)
             if front_end.is_blocking and not needs_loop:
                 return self._threads.run(operation, arguments)
+        # What remains is an event loop without a path, a thread whose operation needs a loop, and
+        # any caller once the paths have been closed.
         return in_node(operation(None, *arguments))
 
     def for_streams(self, front_end: Any) -> P | None:

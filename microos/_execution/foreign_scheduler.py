@@ -21,7 +21,9 @@ class ForeignScheduler:
 
     def __init__(self, portal: Portal, clock: Clock) -> None:
         self._portal = portal
-        self.now, self.timer, self.wall = clock.now, clock.timer, clock.wall
+        self.now = clock.now
+        self.timer = clock.timer
+        self.wall = clock.wall
         self.call_in_node = portal.post
 
     def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:

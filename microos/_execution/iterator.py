@@ -27,7 +27,9 @@ Release = Callable[[], None]
 class ClosableIterator(Handle, Generic[T]):
     """A single-use async iterator that is also an async context manager."""
 
-    _is_started = _is_entered = _is_closed = False
+    _is_started = False
+    _is_entered = False
+    _is_closed = False
     _release: Release | None = None
     _waits: tuple[trio.CancelScope, ...] = ()
     _process = -1
@@ -74,7 +76,9 @@ class ClosableIterator(Handle, Generic[T]):
         self._close()
 
     def _close(self) -> None:
-        release, self._release, self._is_closed = self._release, None, True
+        self._is_closed = True
+        release = self._release
+        self._release = None  # Neither a second `aclose` nor `__del__` may call it again.
         for scope in self._waits:
             scope.cancel()
         if release is not None:
@@ -93,7 +97,9 @@ class ClosableIterator(Handle, Generic[T]):
             # trio.
             if release is not None:
                 self._token = trio.lowlevel.current_trio_token()
-            self._process, self._release, self._is_started = forks.process, release, True
+            self._process = forks.process
+            self._release = release
+            self._is_started = True
 
     async def _next(self) -> Any:
         if not (self._is_started or self._is_closed):

@@ -42,7 +42,8 @@ class Waiter(Generic[T]):
 
     def settle(self, result: T | MicroosError) -> None:
         """Wake the task with `result`. This must be called at most once."""
-        self.result, self.is_settled = result, True
+        self.result = result
+        self.is_settled = True
         if self._task is not None:
             trio.lowlevel.reschedule(self._task)
 
@@ -53,7 +54,7 @@ class Waiter(Generic[T]):
         else:
 
             def abort(_: object) -> trio.lowlevel.Abort:
-                self._task = None
+                self._task = None  # A late `settle` must not wake the task a second time.
                 cancel()
                 return trio.lowlevel.Abort.SUCCEEDED
 
@@ -105,7 +106,8 @@ class WaitQueue:
 
     def unpark_all(self) -> None:
         if self._waiters:
-            waiters, self._waiters = self._waiters, {}
+            waiters = self._waiters
+            self._waiters = {}
             for waiter in waiters:
                 waiter.settle(None)
 
@@ -157,7 +159,8 @@ class TrioTask:
     """A `BackgroundTask` in the node's event loop."""
 
     def __init__(self) -> None:
-        self.scope, self.ended = trio.CancelScope(), trio.Event()
+        self.scope = trio.CancelScope()
+        self.ended = trio.Event()
         self._token = trio.lowlevel.current_trio_token()
 
     def cancel_soon(self) -> None:
@@ -176,8 +179,11 @@ class TrioScheduler:
     catch_up_max = 0.0
 
     def __init__(self, clock: Clock) -> None:
-        self.now, self.timer, self.wall = clock.now, clock.timer, clock.wall
-        self.call_at, self.sleep_until = clock.call_at, clock.sleep_until
+        self.now = clock.now
+        self.timer = clock.timer
+        self.wall = clock.wall
+        self.call_at = clock.call_at
+        self.sleep_until = clock.sleep_until
         self.timeout_at = clock.timeout_at
         self.waiter: Callable[[], Waiter[Any]] = Waiter
         self.nursery: trio.Nursery | None = None
@@ -220,7 +226,7 @@ class TrioScheduler:
             finally:
                 end()
 
-        if self.nursery is None:
+        if self.nursery is None:  # The node isn't running, so the task will never start.
             end()
         else:
             self.nursery.start_soon(run)
@@ -249,7 +255,10 @@ class TrioScheduler:
                 while True:
                     await self._has_work.wait()
                     self._has_work = trio.Event()
-                    functions, self._soon = self._soon, []
+                    # Whatever these functions schedule waits for the next round, so that they can't
+                    # keep the other tasks from running.
+                    functions = self._soon
+                    self._soon = []
                     for function in functions:
                         function()
         finally:

@@ -123,18 +123,24 @@ class ThreadPaths:
         """Run `operation(path, *arguments)` to completion in the calling thread."""
         job = current_job.get()
         loan = PathLoan()
-        # The portal knows how to handle these unusual callers.
+        # The portal knows how to handle three unusual callers. It rejects a trio task, which must
+        # not block, and a handler that has been cancelled. For a signal handler that interrupted
+        # the holder of the shared lock, it releases that lock while it waits.
         needs_portal = (
             in_trio_run() or shared_state.is_held() or (job is not None and job.is_abandoned)
         )
         pooled = None if needs_portal else self._borrow(loan)
         if pooled is None:
             return await in_node(operation(None, *arguments))
+
+        # Only the outcomes that we expect leave the path intact. Any other exception may come from
+        # a signal handler, which can strike in the middle of a change to the path's state.
         is_intact = False
         try:
-            if pooled.loans == pooled.loans_at_last_visit + 1:
+            is_first_loan_since_visit = pooled.loans == pooled.loans_at_last_visit + 1
+            if is_first_loan_since_visit:
                 pooled.scheduler.run_once(0.0)  # Notice connections that closed while it was idle.
-            if job is not None:
+            if job is not None:  # Cancelling the handler must interrupt its operation.
                 loan.scheduler = pooled.scheduler
                 job.begin(loan)
             result = await operation(pooled.path, *arguments)
@@ -153,6 +159,7 @@ class ThreadPaths:
         return result
 
     def _borrow(self, loan: PathLoan) -> PooledPath | None:
+        """Claim an idle path or a new one, or return None if the pool can't grow."""
         for pooled in self._pool:
             if pooled.claim(loan):
                 pooled.loans += 1
@@ -164,6 +171,7 @@ class ThreadPaths:
             scheduler = BlockingScheduler(self._portal, self._clock, self._schedule_upkeep)
             pooled = PooledPath(self._paths, scheduler)
             pooled.claim(loan)
+            # Other threads iterate over the pool without the lock, so we replace the list.
             self._pool = [*self._pool, pooled]
         return pooled
 
@@ -190,7 +198,7 @@ class ThreadPaths:
             try:
                 self._is_upkeep_scheduled = True
                 self._portal.post(self._start_upkeep_timer)
-            except BaseException:
+            except BaseException:  # Raised by a signal handler.
                 self._is_upkeep_scheduled = False
                 raise
 
@@ -210,16 +218,21 @@ class ThreadPaths:
             elif pooled.is_orphaned:
                 self._discard(pooled)
             elif pooled.claim(self):
-                try:
-                    pooled.scheduler.run_once(0.0)
-                except Exception as error:
-                    self._paths.on_error("calls", error)
-                    self._discard(pooled)
-                    continue
-                has_work |= pooled.scheduler.has_work or pooled.path.has_outgoing_calls
-                pooled.release()
+                has_work |= self._visit(pooled)
         if has_work:
             self._schedule_upkeep()
+
+    def _visit(self, pooled: PooledPath) -> bool:
+        """Run a claimed path without blocking, give it up, and return whether work is left."""
+        try:
+            pooled.scheduler.run_once(0.0)
+        except Exception as error:
+            self._paths.on_error("calls", error)
+            self._discard(pooled)
+            return False
+        has_work = pooled.scheduler.has_work or pooled.path.has_outgoing_calls
+        pooled.release()
+        return has_work
 
     def close(self) -> None:
         """Close the idle paths. The others are closed when they are returned."""

@@ -123,7 +123,11 @@ class Watch(ClosableIterator[T]):
         signal = self._signal
         while True:
             await self._unless_closed(signal.changed.wait())
-            signal.changed, is_newer, signal.is_stale = trio.Event(), signal.is_stale, False
+            # There is no `await` from here on, so a cancellation can't lose the change.
+            is_newer = signal.is_stale
+            signal.is_stale = False
+            signal.changed = trio.Event()
+            # Read the state even if only `check` woke us, because this raises if access is revoked.
             state = self._current()
             if is_newer:
                 return state

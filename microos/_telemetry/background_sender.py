@@ -90,7 +90,10 @@ class BackgroundSender(Generic[T]):
         self._stopping = threading.Event()
         self._consecutive_failures = 0
         # Use separate counters, because they are updated from different threads.
-        self._overflowed = self._undelivered = 0
+        self._overflowed = 0
+        self._undelivered = 0
+        self._has_had_last_chance = False
+        """Whether a retry has started since `stop` was called."""
         self.has_exited = False
         """Whether the thread has exited, after which only `send_now` delivers items."""
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
@@ -111,7 +114,8 @@ class BackgroundSender(Generic[T]):
 
         Urgent items are accepted until the queue reaches twice its normal capacity.
         """
-        if self._queue.qsize() < (2 * self.capacity if is_urgent else self.capacity):
+        capacity = 2 * self.capacity if is_urgent else self.capacity
+        if self._queue.qsize() < capacity:
             self._queue.put(item)
         else:
             self._overflowed += 1
@@ -141,24 +145,29 @@ class BackgroundSender(Generic[T]):
                 yield item
 
     def _run(self) -> None:
-        is_last_chance = False
         for item in self._items():
-            remaining = self._attempts
-            while remaining:
-                if self._consecutive_failures and self._attempts > 1:
-                    if is_last_chance:  # The destination is down and the process is exiting.
-                        remaining = 0
-                        continue
-                    delay = RETRY_BACKOFF.delay(self._consecutive_failures - 1)
-                    is_last_chance = self._stopping.wait(delay)
-                error = self._attempt(item)
-                if error is None:
-                    break
-                if self._attempts == 1 or not isinstance(error, UnavailableError):
-                    remaining -= 1
-            else:
+            if not self._deliver(item):
                 self._undelivered += 1
         self.has_exited = True
+
+    def _deliver(self, item: T) -> bool:
+        """Send an item, retrying as `attempts` allows, and return whether it was delivered."""
+        has_retries = self._attempts > 1
+        attempts_left = self._attempts
+        while attempts_left:
+            if has_retries and self._consecutive_failures:
+                if self._has_had_last_chance:  # The destination is down and the process is exiting.
+                    return False
+                # `stop` cuts this wait short, in which case we make one more attempt.
+                delay = RETRY_BACKOFF.delay(self._consecutive_failures - 1)
+                self._has_had_last_chance = self._stopping.wait(delay)
+            error = self._attempt(item)
+            if error is None:
+                return True
+            waits_for_recovery = has_retries and isinstance(error, UnavailableError)
+            if not waits_for_recovery:
+                attempts_left -= 1
+        return False
 
     def _attempt(self, item: T) -> Exception | None:
         """Deliver an item, and return the exception if that fails."""
@@ -202,7 +211,8 @@ def drain(senders: Iterable[BackgroundSender[Any]]) -> None:
     deadline = time.monotonic() + FLUSH_TIMEOUT
     for sender in senders:
         if not sender._stopping.is_set():
-            sender._queue.put(reached := threading.Event())
+            reached = threading.Event()
+            sender._queue.put(reached)
             reached.wait(max(0.0, deadline - time.monotonic()))
 
 

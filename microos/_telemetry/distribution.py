@@ -67,7 +67,8 @@ class Distribution(msgspec.Struct, array_like=True, gc=False):
             values: Up to 1,024 finite numbers.
         """
         indexes = Counter([ceil(log2(value) * FACTOR) - 1 for value in values if value > 0.0])
-        return cls(dict(indexes), FACTOR, len(values) - indexes.total(), sum(values))
+        not_positive = len(values) - indexes.total()
+        return cls(dict(indexes), FACTOR, not_positive, sum(values))
 
     @property
     def count(self) -> int:
@@ -82,10 +83,13 @@ class Distribution(msgspec.Struct, array_like=True, gc=False):
     @property
     def deviation(self) -> float:
         """The standard deviation, estimated from the buckets, or 0 if there are no values."""
-        mean, squares = self.mean, self.not_positive * self.mean**2
-        base, first = 2.0 ** (1 / self.factor), self._middle(0)
+        # Each value counts as the middle of its bucket, or as 0 if it isn't positive.
+        mean = self.mean
+        squares = self.not_positive * mean**2
+        base = 2.0 ** (1 / self.factor)
+        first_middle = self._middle(0)
         for index, count in self.buckets.items():
-            squares += count * (first * base**index - mean) ** 2
+            squares += count * (first_middle * base**index - mean) ** 2
         return sqrt(squares / (self.count or 1))
 
     @property
@@ -104,7 +108,9 @@ class Distribution(msgspec.Struct, array_like=True, gc=False):
             ValueError: If `value` is infinite or NaN.
         """
         if 0.0 < value < inf:
-            buckets, index = self.buckets, ceil(log2(value) * self.factor) - 1
+            buckets = self.buckets
+            # A bucket includes its upper bound, so this differs from rounding down.
+            index = ceil(log2(value) * self.factor) - 1
             if index in buckets:
                 buckets[index] += 1
             else:
@@ -126,12 +132,13 @@ class Distribution(msgspec.Struct, array_like=True, gc=False):
         """
         while self.factor > other.factor:
             self._coarsen()
+        # If `other` has the higher resolution, 2**shift of its buckets fall into each of ours.
         shift = (other.factor // self.factor).bit_length() - 1
-        buckets, get = self.buckets, self.buckets.get
+        buckets = self.buckets
         if buckets or shift:
             for index, count in other.buckets.items():
                 index >>= shift
-                buckets[index] = get(index, 0) + count
+                buckets[index] = buckets.get(index, 0) + count
         else:  # Every collection copies every histogram, and this is 50 times as fast.
             buckets.update(other.buckets)
         while len(self.buckets) > BUCKETS_MAX and self.factor > 1:
@@ -163,14 +170,13 @@ class Distribution(msgspec.Struct, array_like=True, gc=False):
             fraction: The quantile, from 0 to 1. For example, 0.99 is the 99th percentile.
         """
         rank = nearest_rank(fraction, self.count) - self.not_positive
-        if rank <= 0:
+        if rank <= 0 or not self.buckets:
             return 0.0
-        index = None
         for index in sorted(self.buckets):
             rank -= self.buckets[index]
             if rank <= 0:
                 break
-        return 0.0 if index is None else self._middle(index)
+        return self._middle(index)
 
     def _middle(self, index: int) -> float:
         """Return the harmonic mean of a bucket's bounds, which minimizes the relative error."""
@@ -185,10 +191,15 @@ class Distribution(msgspec.Struct, array_like=True, gc=False):
         Returns:
             For each `n` in `powers`, the number of values that are at most `2**n`.
         """
-        counts = [0] * len(powers)
-        factor, first, size = self.factor, powers.start - 1, len(powers)
+        if not powers:
+            return []
+        size = len(powers)
+        counts = [0] * size
+        counts[0] = self.not_positive
         for index, count in self.buckets.items():
-            # The bucket's upper bound is 2^((index + 1) / factor).
-            if (position := index // factor - first) < size and size:
+            # The bucket's upper bound is 2^((index + 1) / factor). Round that exponent up.
+            power = index // self.factor + 1
+            position = power - powers.start
+            if position < size:
                 counts[max(0, position)] += count
-        return list(accumulate(counts, initial=self.not_positive))[1:]
+        return list(accumulate(counts))

@@ -25,10 +25,15 @@ from microos._telemetry.metric_registry import MetricFamily, Registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import OverloadedError, RejectedError
 
-OK, REJECTED, FAILED = "ok", "rejected", "failed"
+OK = "ok"
+REJECTED = "rejected"
+FAILED = "failed"
 
-CLIENT_ERROR, SERVER_ERROR = 400, 500
-"""The lowest HTTP status codes of a rejection and of a failure."""
+CLIENT_ERROR = 400
+"""The lowest HTTP status code of a rejection."""
+
+SERVER_ERROR = 500
+"""The lowest HTTP status code of a failure."""
 
 FACTOR = 8
 """Buckets per power of two for recent durations. Quantile estimates are accurate to 4.4%."""
@@ -106,6 +111,7 @@ class SpanDurations(Histogram):
             buffer = self._add_buffer(key)
         buffer.append(duration)
         if len(buffer) >= BATCH_SIZE:
+            # An operation never waits for the lock. If it is taken, the next one tries again.
             with self._locked(0.0) as is_locked:
                 if is_locked:
                     self._merge(key, buffer)
@@ -114,7 +120,8 @@ class SpanDurations(Histogram):
         """Record the duration of an HTTP request. Its `error` label is the status code."""
         key: _BufferKey = route
         if status >= CLIENT_ERROR:
-            key = _ErrorKey(route, FAILED if status >= SERVER_ERROR else REJECTED, str(status))
+            outcome = FAILED if status >= SERVER_ERROR else REJECTED
+            key = _ErrorKey(route, outcome, str(status))
         try:
             self._buffers[key].append(duration)  # The next history sample merges it.
         except KeyError:
@@ -123,8 +130,9 @@ class SpanDurations(Histogram):
     def _add_buffer(self, key: _BufferKey) -> list[float]:
         if len(self._buffers) > 2 * SERIES_MAX:
             with self._locked(0.0) as is_locked:
-                for old in list(self._buffers) if is_locked else ():
-                    self._merge(old, self._buffers.pop(old, []))
+                if is_locked:  # Start afresh, so that unique names can't use up the memory.
+                    for old_key in list(self._buffers):
+                        self._merge(old_key, self._buffers.pop(old_key, []))
         return self._buffers.setdefault(key, [])
 
     @contextmanager
@@ -145,16 +153,20 @@ class SpanDurations(Histogram):
         """Move a buffer's durations into both the cumulative and the recent distributions."""
         durations = buffer[:]
         del buffer[: len(durations)]  # Other threads may have appended more in the meantime.
-        name, outcome, error = key if isinstance(key, _ErrorKey) else (key, OK, "")
-        if not durations or INTERNAL_BUCKET in name:
+        if not isinstance(key, _ErrorKey):
+            key = _ErrorKey(key, OK, "")
+        if not durations or INTERNAL_BUCKET in key.name:
             return
-        names = (name,) if isinstance(name, str) else name
-        labels = (*(names if self._has_names else ()), outcome, error)
-        found = Distribution.from_values(durations)
+
+        labels: Labels = (key.outcome, key.error)
+        if self._has_names:
+            names = (key.name,) if isinstance(key.name, str) else key.name
+            labels = (*names, *labels)
+        batch = Distribution.from_values(durations)
         series = self._series.setdefault(_bounded(labels, self._series), HistogramSeries())
-        series._distribution.merge(found)
-        recent = _bounded(labels, self._recent)
-        self._recent.setdefault(recent, Distribution(factor=FACTOR)).merge(found)
+        series._distribution.merge(batch)
+        recent_labels = _bounded(labels, self._recent)
+        self._recent.setdefault(recent_labels, Distribution(factor=FACTOR)).merge(batch)
 
     @property
     def has_series(self) -> bool:
@@ -171,7 +183,8 @@ class SpanDurations(Histogram):
         """Return the durations recorded since the previous call, keyed by label values."""
         with self._locked(LOCK_TIMEOUT):
             self._flush()
-            recent, self._recent = self._recent, {}
+            recent = self._recent
+            self._recent = {}
         return recent
 
     def collect(self) -> MetricFamily:
@@ -183,11 +196,14 @@ class SpanDurations(Histogram):
 
 def _error_labels(error: BaseException) -> tuple[str, str]:
     outcome = outcome_of(error)
-    return outcome, "" if outcome == CANCELLED else type(unwrap_group(error)).__name__
+    if outcome == CANCELLED:
+        return outcome, ""
+    return outcome, type(unwrap_group(error)).__name__
 
 
-def _bounded(labels: Labels, known: Collection[Labels]) -> Labels:
+def _bounded(labels: Labels, existing: Collection[Labels]) -> Labels:
     """Apply the cardinality limit, but keep the outcome, so that failures are always counted."""
-    if labels in known or len(known) < SERIES_MAX:
+    if labels in existing or len(existing) < SERIES_MAX:
         return labels
-    return (*[OVERFLOW] * (len(labels) - 2), labels[-2], OVERFLOW)
+    *names, outcome, _error = labels
+    return (*(OVERFLOW for _ in names), outcome, OVERFLOW)

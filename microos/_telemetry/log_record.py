@@ -34,6 +34,9 @@ Longer lists end with `+n`, where n is the number of omitted items. JSON output 
 REDACTION_MARGIN = 4096
 """The length of the longest secret that `safe_excerpt` hides wherever it occurs in a text."""
 
+_SEPARATORS = frozenset(' "=')
+"""The characters that delimit `name=value` pairs, so a value that contains one is quoted."""
+
 
 class LogRecord(msgspec.Struct, frozen=True):
     """A structured log entry, without a timestamp."""
@@ -48,9 +51,8 @@ class LogRecord(msgspec.Struct, frozen=True):
     """Becomes the `exc_info` of the `logging` record, from which error trackers report it."""
 
     def __str__(self) -> str:
-        return " ".join(
-            [self.event, *(f"{key}={format_value(v)}" for key, v in self.fields.items())]
-        )
+        pairs = [f"{name}={format_value(value)}" for name, value in self.fields.items()]
+        return " ".join([self.event, *pairs])
 
 
 def record(level: str, event: str, fields: dict[str, Any]) -> LogRecord:
@@ -77,7 +79,8 @@ def log_event(
         fields: The values to log, in order. The node replaces the IDs of members with their names.
     """
     source = event.partition(".")[0]
-    observe(source, LogRecord(level, event, record(level, event, fields).fields, exc_info))
+    primitive_fields = record(level, event, fields).fields
+    observe(source, LogRecord(level, event, primitive_fields, exc_info))
 
 
 def kind_of(event: object) -> str:
@@ -107,17 +110,17 @@ class DiagnosticConverter:
 
     def record_of(self, source: str, event: object) -> LogRecord | None:
         """Return the log record for a diagnostic event, or None if it isn't logged."""
-        found = record_of(source, event)
-        if found is None:
+        logged = record_of(source, event)
+        if logged is None:
             return None
-        fields = found.fields
+        fields = logged.fields
         if "node" in fields and "name" in fields:
             # A member has joined. Log both its ID and its name; later events only show the name.
             if len(self._names) < NAMES_MAX:
                 self._names[fields["node"]] = fields["name"]
-            return found
+            return logged
         resolved = {name: self._resolve_names(value) for name, value in fields.items()}
-        return LogRecord(found.level, found.event, resolved, found.exception)
+        return LogRecord(logged.level, logged.event, resolved, logged.exception)
 
     def forget(self, node_id: str) -> None:
         """Discard the name of a node that has been removed from the member table."""
@@ -192,10 +195,15 @@ def escape_for_terminal(text: str) -> str:
     """Escape control characters and indent continuation lines, to prevent log injection."""
     if text.isprintable():
         return text
-    return "".join(
-        "\n    " if c == "\n" else c if c.isprintable() else c.encode("unicode_escape").decode()
-        for c in text
-    )
+    return "".join(map(_escape_character, text))
+
+
+def _escape_character(character: str) -> str:
+    if character == "\n":
+        return "\n    "
+    if character.isprintable():
+        return character
+    return character.encode("unicode_escape").decode()
 
 
 def format_value(value: Any) -> str:
@@ -208,10 +216,16 @@ def format_value(value: Any) -> str:
         case float():
             return f"{value:g}"
         case list():
-            items = [format_value(item) for item in value[:ITEMS_MAX]]
-            more = [f"+{len(value) - ITEMS_MAX}"] if len(value) > ITEMS_MAX else []
-            return ",".join(items + more) or "-"
+            return _format_list(value)
     text = safe_str(value)
     # Strings may come from other nodes, so quote them where necessary to prevent log injection.
-    plain = text.isprintable() and not any(c in ' "=' for c in text) and text
-    return text if plain else msgspec.json.encode(text).decode()
+    if text and text.isprintable() and _SEPARATORS.isdisjoint(text):
+        return text
+    return msgspec.json.encode(text).decode()
+
+
+def _format_list(values: list[Any]) -> str:
+    items = [format_value(item) for item in values[:ITEMS_MAX]]
+    if len(values) > ITEMS_MAX:
+        items.append(f"+{len(values) - ITEMS_MAX}")
+    return ",".join(items) or "-"

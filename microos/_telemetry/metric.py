@@ -268,6 +268,33 @@ class Metric(Generic[S]):
         *,
         registry: Registry = registry,
     ) -> None:
+        self._check_declaration(name, help, labels)
+        self.name: str = name.removesuffix("_total") if self.kind == "counter" else name
+        """The metric name, without the `_total` suffix in the case of a counter."""
+        self.help: str = help
+        """A description of what the metric measures."""
+        self.label_names: tuple[str, ...] = tuple(labels)
+        """The label names, in order."""
+        self._defaults = dict(labels) if isinstance(labels, Mapping) else {}
+        self._series: dict[tuple[str, ...], S] = {}
+
+        registered = registry._add(self)
+        if registered is not self:
+            if type(registered) is not type(self) or registered.label_names != self.label_names:
+                raise ValueError(
+                    f"metric {name!r} is already declared as a {registered.kind} with the labels "
+                    f"{list(registered.label_names)}; choose another name"
+                )
+            # The declaring module was reloaded (common in notebooks), so reuse the existing series.
+            self._series = registered._series
+
+        # If every label has a default, that series is exported even before its first update.
+        if len(self._defaults) == len(labels):
+            self.labels()
+
+    def _check_declaration(
+        self, name: str, help: str, labels: Sequence[str] | Mapping[str, object]
+    ) -> None:
         if not isinstance(help, str):
             raise TypeError(
                 f"metric {name!r}: expected a help string as the second argument, got {help!r}; "
@@ -275,7 +302,7 @@ class Metric(Generic[S]):
             )
         if name.endswith("_total") and self.kind != "counter":
             raise ValueError(f"metric {name!r}: only counter names may end with _total")
-        if "le" in labels or len({*labels}) < len(labels):
+        if "le" in labels or len(set(labels)) < len(labels):
             raise ValueError(
                 f"metric {name!r}: label names must be unique and must not include `le`, which "
                 f"Prometheus reserves for histograms; got {list(labels)}"
@@ -288,25 +315,6 @@ class Metric(Generic[S]):
                     f"metric {name!r}: invalid name {each!r}; names cannot start with a digit and "
                     "may contain only letters, digits and underscores"
                 )
-        self.name: str = name.removesuffix("_total") if self.kind == "counter" else name
-        """The metric name, without the `_total` suffix in the case of a counter."""
-        self.help: str = help
-        """A description of what the metric measures."""
-        self.label_names: tuple[str, ...] = tuple(labels)
-        """The label names, in order."""
-        self._defaults = dict(labels) if isinstance(labels, Mapping) else {}
-        self._series: dict[tuple[str, ...], S] = {}
-        known = registry._add(self)
-        if known is not self:
-            if (type(known), known.label_names) != (type(self), self.label_names):
-                raise ValueError(
-                    f"metric {name!r} is already declared as a {known.kind} with the labels "
-                    f"{list(known.label_names)}; choose another name"
-                )
-            # The declaring module was reloaded (common in notebooks), so reuse the existing series.
-            self._series = known._series
-        if len(self._defaults) == len(labels):
-            self.labels()
 
     def labels(self, *values: object, **named: object) -> S:
         """Return the series for a combination of label values, creating it if necessary.
@@ -330,16 +338,7 @@ class Metric(Generic[S]):
 
     def _find(self, values: tuple[object, ...], named: dict[str, object]) -> S:
         """The slow path of `labels`: validate the values, then get or create the series."""
-        if not values:
-            named = {**self._defaults, **named}
-        if named.keys() == set(self.label_names) and not values:
-            values = tuple(named[name] for name in self.label_names)
-        elif named or len(values) != len(self.label_names):
-            raise ValueError(
-                f"metric {self.name!r} expects the labels {list(self.label_names)}, got "
-                f"{named or list(values)}; call labels() with one value per label"
-            )
-        label_values = tuple(map(safe_str, values))
+        label_values = self._label_values(values, named)
         is_first_overflow = False
         with _lock:
             series = self._series.get(label_values)
@@ -348,7 +347,7 @@ class Metric(Generic[S]):
                     label_values = (OVERFLOW,) * len(label_values)
                     is_first_overflow = label_values not in self._series
                 series = self._series.setdefault(label_values, self._new_series())
-        if is_first_overflow:
+        if is_first_overflow:  # Log handlers may block, so this happens outside of the lock.
             _logger.warning(
                 "metric %r has reached the limit of %d series, so new series are aggregated as "
                 "%r; use labels with lower cardinality",
@@ -357,6 +356,21 @@ class Metric(Generic[S]):
                 OVERFLOW,
             )
         return series
+
+    def _label_values(
+        self, values: tuple[object, ...], named: dict[str, object]
+    ) -> tuple[str, ...]:
+        """Return one string per label, from either the positional or the named values."""
+        if not values:
+            named = {**self._defaults, **named}
+            if named.keys() == set(self.label_names):
+                return tuple(safe_str(named[name]) for name in self.label_names)
+        elif not named and len(values) == len(self.label_names):
+            return tuple(map(safe_str, values))
+        raise ValueError(
+            f"metric {self.name!r} expects the labels {list(self.label_names)}, got "
+            f"{named or list(values)}; call labels() with one value per label"
+        )
 
     def reset(self) -> None:
         """Reset all series."""

@@ -143,10 +143,12 @@ class Registry:
             has_sources: Whether to include the metrics from `add_source` callbacks. Defaults to
                 true.
         """
-        found = {metric.name: metric.collect() for metric in list(self._metrics.values())}
-        for source in [*self._sources, *self._node_sources] if has_sources else ():
-            found |= {family.name: family for family in source()}
-        return [with_labels(found[name], self._labels) for name in sorted(found)]
+        # Copy the collections, because another thread may add to them in the meantime.
+        families = {metric.name: metric.collect() for metric in list(self._metrics.values())}
+        if has_sources:
+            for source in [*self._sources, *self._node_sources]:
+                families |= {family.name: family for family in source()}
+        return [with_labels(families[name], self._labels) for name in sorted(families)]
 
 
 class NodeRegistry(Registry):
@@ -185,7 +187,7 @@ class ProcessRegistry:
 
 def with_labels(family: MetricFamily, labels: Mapping[str, str]) -> MetricFamily:
     """Return `family` with those of the constant labels that it doesn't declare itself."""
-    added = {name: v for name, v in labels.items() if name not in family.label_names}
+    added = {name: value for name, value in labels.items() if name not in family.label_names}
     if not added:
         return family
     values = tuple(added.values())

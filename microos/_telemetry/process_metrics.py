@@ -49,43 +49,53 @@ def collect() -> Iterator[MetricFamily]:
     """Yield a snapshot of the process metrics."""
     yield _family("process_cpu_seconds", "counter", "Total CPU time used, in seconds.", cpu_time())
     yield from _system_families()
-    for key, help in (
-        ("collections", "Number of garbage collections."),
-        ("collected", "Objects freed by the garbage collector."),
-        ("uncollectable", "Uncollectable objects found by the garbage collector."),
-    ):
-        name = "python_gc_collections" if key == "collections" else f"python_gc_objects_{key}"
-        samples = [Sample((str(n),), float(found[key])) for n, found in enumerate(gc.get_stats())]
-        yield MetricFamily(name, "counter", help, ("generation",), samples)
+    yield _gc_family("python_gc_collections", "collections", "Number of garbage collections.")
+    yield _gc_family(
+        "python_gc_objects_collected", "collected", "Objects freed by the garbage collector."
+    )
+    yield _gc_family(
+        "python_gc_objects_uncollectable",
+        "uncollectable",
+        "Uncollectable objects found by the garbage collector.",
+    )
     help = "Total time spent in garbage collection pauses, in seconds."
     yield _family("python_gc_pause_seconds", "counter", help, _pauses.seconds)
+
+
+def _gc_family(name: str, statistic: str, help: str) -> MetricFamily:
+    """Return one of the counters in `gc.get_stats`, with a sample for each generation."""
+    samples = [
+        Sample((str(generation),), float(statistics[statistic]))
+        for generation, statistics in enumerate(gc.get_stats())
+    ]
+    return MetricFamily(name, "counter", help, ("generation",), samples)
 
 
 def _system_families() -> Iterator[MetricFamily]:
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     usage = platform.process_usage()
-    for name, help, value in (
-        ("process_open_fds", "Number of open file descriptors.", platform.open_descriptors()),
-        ("process_max_fds", "Maximum number of open file descriptors.", files_max),
-        (
-            "process_resident_memory_bytes",
-            "Resident memory size, in bytes.",
-            platform.resident_memory(),
-        ),
-        (
-            "process_start_time_seconds",
-            "Process start time, in seconds since the Unix epoch.",
-            usage and usage.started_at,
-        ),
-        ("process_threads", "Number of threads.", usage and usage.threads),
-        (
-            "process_virtual_memory_bytes",
-            "Virtual memory size, in bytes.",
-            usage and usage.virtual_memory,
-        ),
-    ):
-        if value is not None:
-            yield _family(name, "gauge", help, value)
+    open_files = platform.open_descriptors()
+    resident = platform.resident_memory()
+
+    if open_files is not None:
+        yield _gauge("process_open_fds", "Number of open file descriptors.", open_files)
+    yield _gauge("process_max_fds", "Maximum number of open file descriptors.", files_max)
+    yield _gauge("process_resident_memory_bytes", "Resident memory size, in bytes.", resident)
+    if usage is None:
+        return
+    yield _gauge(
+        "process_start_time_seconds",
+        "Process start time, in seconds since the Unix epoch.",
+        usage.started_at,
+    )
+    yield _gauge("process_threads", "Number of threads.", usage.threads)
+    yield _gauge(
+        "process_virtual_memory_bytes", "Virtual memory size, in bytes.", usage.virtual_memory
+    )
+
+
+def _gauge(name: str, help: str, value: float) -> MetricFamily:
+    return _family(name, "gauge", help, value)
 
 
 def _family(name: str, kind: str, help: str, value: float) -> MetricFamily:

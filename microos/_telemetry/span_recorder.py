@@ -52,7 +52,7 @@ from microos._telemetry.trace_context import (
     select_trace_headers,
     unpack_headers,
 )
-from microos._telemetry.tracebacks import capture_traceback
+from microos._telemetry.tracebacks import capture_traceback, stacks_of
 from microos.errors import RemoteError
 from microos.settings import TraceSettings
 
@@ -190,7 +190,8 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
 
     def encode_event_context(self) -> bytes:
         """Like `encode_context`, but append the headers that a call would send as metadata."""
-        packed, headers = self.encode_context(0), self.trace.propagated
+        packed = self.encode_context(0)
+        headers = self.trace.propagated
         if headers:
             packed += pack_headers(headers, limits.EVENT_TRACE_CONTEXT_MAX - len(packed))
         return packed
@@ -208,14 +209,20 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
             took: The duration in seconds.
             error: The exception, `CANCELLED`, or an empty string on success.
         """
-        if any(attempt.id == self.id + number for attempt in self.attempts):
+        attempt_id = self.id + number
+        if any(attempt.id == attempt_id for attempt in self.attempts):
             return  # It failed while a hedge was in flight.
         now = self.trace.recorder.now()
         took = min(took, now - self.started)
-        text, is_failure = (error, False) if isinstance(error, str) else _describe(error)
-        self.trace.is_retained |= is_failure
+        if isinstance(error, str):
+            text = error
+            is_failure = False
+        else:
+            text, is_failure = _describe(error)
+        if is_failure:
+            self.trace.is_retained = True
         is_rejected = _is_rejection(text, is_failure=is_failure)
-        self.attempts += (CallAttempt(self.id + number, node, now - took, took, text, is_rejected),)
+        self.attempts += (CallAttempt(attempt_id, node, now - took, took, text, is_rejected),)
 
     def end(self, error: BaseException | None = None) -> None:
         """End the span. Don't call this directly if the span is used as a context manager."""
@@ -225,12 +232,15 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         """Record the span's exception. If it is a failure, retain the trace and the traceback."""
         text, is_failure = _describe(error)
         # Even a rejection becomes a 500 response if the web application doesn't handle it.
-        is_failure |= self.kind == SERVER and text != CANCELLED
-        if self.is_failure and not is_failure:
-            return
-        self.error = text
+        if self.kind == SERVER and text != CANCELLED:
+            is_failure = True
         if not is_failure:
+            if (
+                not self.is_failure
+            ):  # A rejection or a cancellation doesn't hide an earlier failure.
+                self.error = text
             return
+
         self.fail(text)
         if self.kind in WITHOUT_TRACEBACK:
             return
@@ -242,7 +252,8 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     def fail(self, error: str) -> None:
         """Mark the span as failed, which retains its trace."""
         self.error = error
-        self.is_failure = self.trace.is_retained = True
+        self.is_failure = True
+        self.trace.is_retained = True
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)
@@ -260,6 +271,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
             except ValueError:  # The block exited in another context, as in FastAPI's thread pool.
                 pass
             self._token = None  # The context token would keep the parent span alive.
+
         trace = self.trace
         recorder = trace.recorder
         took = self.duration = recorder.now() - self.started
@@ -268,7 +280,10 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         recorder.new.append(self)
         if len(recorder.new) >= BLOCK_SIZE:
             recorder.complete_block()
-        if self.parent == trace.parent:
+
+        # The end of this process's root span decides whether the trace is stored.
+        is_root = self.parent == trace.parent
+        if is_root:
             if trace.propagated:
                 trace.release_long_headers()
             if trace.is_retained or took >= recorder.slow:
@@ -277,6 +292,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
                 recorder.keep(self, is_sample=True)
         elif self.is_failure:  # The root span may have ended already, or may run for days.
             recorder.keep(self)
+
         if self.durations is not None:
             self.durations.add(self.name, error, took)
 
@@ -375,6 +391,14 @@ def _is_client_error(error: BaseException) -> bool:
     return is_callers_fault(error)
 
 
+def _kind_of_trace(span: RecordedSpan) -> tuple[str, ...]:
+    """Return what similar traces have in common: the span's name, error class and stacks."""
+    # The name of an HTTP request's span may contain IDs, and so may the message of an error.
+    name = "" if span.kind == SERVER else span.name
+    error_class, _, _ = span.error.partition(":")
+    return (name, error_class, *stacks_of(span.traceback))
+
+
 def _is_rejection(error: str, *, is_failure: bool) -> bool:
     return not is_failure and error not in ("", CANCELLED)
 
@@ -418,6 +442,7 @@ class SpanRecorder:
         """The number of traces that were dropped because of the rate limit or a full queue."""
         self._rate = settings.rate
         self._allowed = float(BURST if settings.rate else 0)
+        """The tokens in the bucket as of `_counted_at`, which is negative during an overdraft."""
         self._counted_at = now()
         self._retained_at: dict[tuple[str, ...], float] = {}
         """When a trace of each kind was last retained."""
@@ -436,15 +461,17 @@ class SpanRecorder:
     ) -> RecordedSpan:
         """Start a child of the current span, or a new trace if there is no current span."""
         outer = _current.get()
-        other = None if external_tracer is None else external_tracer.parent()
+        external = None if external_tracer is None else external_tracer.parent()
         if outer is None:
-            root = self.received(kind, name, other, fields, durations)
+            root = self.received(kind, name, external, fields, durations)
             root.trace.is_internal = kind in NON_REQUEST_KINDS
             return root
         trace = outer.trace
-        parent = other.span if other is not None and other.trace == trace.id else outer.id
-        id = next(self._ids)
-        return RecordedSpan(trace, parent, kind, name, fields, durations, id, self.now())
+        parent_id = outer.id
+        if external is not None and external.trace == trace.id:
+            parent_id = external.span  # The other tracer may have opened a span inside of ours.
+        span_id = next(self._ids)
+        return RecordedSpan(trace, parent_id, kind, name, fields, durations, span_id, self.now())
 
     def received(
         self,
@@ -456,9 +483,11 @@ class SpanRecorder:
     ) -> RecordedSpan:
         """Start a span for an incoming request, in a new trace if it has no parent."""
         if parent is None:
-            number = self._random.getrandbits(128)
-            is_sampled = number & SAMPLE_MASK < self._sampled_below
-            trace = LocalTrace(self, number.to_bytes(16), 0, is_sampled, EMPTY, self.clock_offset)
+            random_bits = self._random.getrandbits(128)
+            trace_id = random_bits.to_bytes(16)
+            is_sampled = (random_bits & SAMPLE_MASK) < self._sampled_below
+            no_parent = 0
+            trace = LocalTrace(self, trace_id, no_parent, is_sampled, EMPTY, self.clock_offset)
         else:
             trace = LocalTrace(
                 self,
@@ -469,8 +498,8 @@ class SpanRecorder:
                 self.clock_offset,
                 parent.random_flag,
             )
-        id = next(self._ids)
-        return RecordedSpan(trace, trace.parent, kind, name, fields, durations, id, self.now())
+        span_id = next(self._ids)
+        return RecordedSpan(trace, trace.parent, kind, name, fields, durations, span_id, self.now())
 
     def handler(
         self, name: str, caller: bytes, metadata: Mapping[str, str], durations: DurationSink
@@ -482,23 +511,29 @@ class SpanRecorder:
                 `encode_event_context`.
             metadata: The call's metadata, which may contain headers to propagate.
         """
-        others = propagated_headers(metadata) if metadata else EMPTY
+        propagated = propagated_headers(metadata) if metadata else EMPTY
         if len(caller) != _caller.size:
-            if len(caller) < _caller.size:
+            if len(caller) < _caller.size:  # There is no trace to continue.
                 return self.received("handler", name, None, durations=durations)
-            caller, others = caller[: _caller.size], unpack_headers(caller[_caller.size :])
-        id, parent, flags = _caller.unpack(caller)
+            # The context of an event is followed by its headers.
+            propagated = unpack_headers(caller[_caller.size :])
+            caller = caller[: _caller.size]
+
+        # This repeats `received`, to spare each call the creation of a `RemoteParent`.
+        trace_id, parent_id, flags = _caller.unpack(caller)
         now = self.now()
+        is_sampled = (flags & SAMPLED) != 0
         trace = LocalTrace(
-            self, id, parent, (flags & SAMPLED) != 0, others, self.clock_offset, flags & RANDOM
+            self, trace_id, parent_id, is_sampled, propagated, self.clock_offset, flags & RANDOM
         )
-        number = next(self._ids)
-        return RecordedSpan(trace, parent, "handler", name, EMPTY, durations, number, now)
+        span_id = next(self._ids)
+        return RecordedSpan(trace, parent_id, "handler", name, EMPTY, durations, span_id, now)
 
     def complete_block(self) -> None:
         """Start a new block of spans, evicting the oldest block if the buffer is full."""
-        new, self.new = self.new, []
-        self._blocks.append(_block(new))
+        spans = self.new
+        self.new = []
+        self._blocks.append(_block(spans))
 
     @property
     def spans(self) -> list[RecordedSpan]:
@@ -519,32 +554,40 @@ class SpanRecorder:
         if span.trace.is_internal:
             return
         now = self.now()
-        id = span.trace.id.hex()
-        # The name of an HTTP request's span may contain IDs, and so may the message of an error.
-        name = "" if span.kind == SERVER else span.name
-        kind = (name, span.error.partition(":")[0], *span.traceback[1::3])
-        if (queued := self.retained.get(id)) is not None:
-            if len(queued) < limits.TRACE_SPANS_MAX:
-                queued.append(span)
-        else:
+        trace_id = span.trace.id.hex()
+        kind = _kind_of_trace(span)
+        queued = self.retained.get(trace_id)
+        if queued is None:
             self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
             self._counted_at = now
-            needed = 1.0
-            if is_sample:
-                needed += BURST / 2
-            elif self._rate and now - self._retained_at.get(kind, -inf) > FAMILIAR_FOR:
-                # Only failures may use up the overdraft.
-                needed -= OVERDRAFT if span.is_failure else OVERDRAFT / 3
+            needed = self._tokens_needed(span, kind, now, is_sample=is_sample)
             if self._allowed < needed or len(self.retained) >= limits.TRACES_WAITING:
-                self.dropped += span.parent == span.trace.parent
+                if span.parent == span.trace.parent:  # Count a trace once, at its root span.
+                    self.dropped += 1
                 return
             self._allowed -= 1.0
             # Hold on to the spans, because a busy node may evict them soon.
-            self.retained[id] = self._find([id])[-limits.TRACE_SPANS_MAX :]
-        if not is_sample:
+            self.retained[trace_id] = self._find([trace_id])[-limits.TRACE_SPANS_MAX :]
+        elif len(queued) < limits.TRACE_SPANS_MAX:
+            queued.append(span)
+
+        if not is_sample:  # Traces of this kind are familiar now.
             if len(self._retained_at) >= limits.TRACES_WAITING:
                 self._retained_at = {}
             self._retained_at[kind] = now
+
+    def _tokens_needed(
+        self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
+    ) -> float:
+        """Return how many tokens the bucket must hold for a trace to take one of them."""
+        if is_sample:
+            return 1.0 + BURST / 2
+        is_familiar = now - self._retained_at.get(kind, -inf) <= FAMILIAR_FOR
+        if is_familiar or not self._rate:
+            return 1.0
+        # Only failures may use up the overdraft.
+        overdraft = OVERDRAFT if span.is_failure else OVERDRAFT / 3
+        return 1.0 - overdraft
 
     def take_retained(self, trace: str) -> list[Span]:
         """Remove a trace from `retained` and return its spans, including any that ended since."""
@@ -559,17 +602,16 @@ class SpanRecorder:
         return self._convert(self._find(traces), limit)
 
     def _find(self, traces: Collection[str]) -> list[RecordedSpan]:
-        ids = {bytes.fromhex(trace) for trace in traces}
-        return [
-            span
-            for known, spans in self._all_blocks()
-            if not known.isdisjoint(ids)
-            for span in spans
-            if span.trace.id in ids
-        ]
+        wanted_ids = {bytes.fromhex(trace) for trace in traces}
+        matches = []
+        for trace_ids, spans in self._all_blocks():
+            if not trace_ids.isdisjoint(wanted_ids):
+                matches += [span for span in spans if span.trace.id in wanted_ids]
+        return matches
 
     def _convert(self, spans: list[RecordedSpan], limit: int) -> list[Span]:
         if len(spans) > limit:
+            # False sorts first, so this puts spans with errors ahead, and then root spans.
             spans.sort(key=lambda span: (not span.error, span.parent != span.trace.parent))
         return [ended for span in spans[:limit] for ended in self._finished_spans(span)]
 
@@ -607,54 +649,42 @@ class SpanRecorder:
         service = self.service
         if span.kind == "handler":
             service = span.name.rpartition(".")[0]
-
-        def span_of(
-            id: int,
-            parent: int,
-            kind: str,
-            started: float,
-            duration: float,
-            error: str,
-            **more: Any,
-        ) -> Span:
-            return Span(
-                trace=trace.id.hex(),
-                id=f"{id:016x}",
-                kind=kind,
-                name=span.name,
-                node=self.node,
-                service=service,
-                time=started + trace.clock_offset,
-                duration=duration,
-                parent=f"{parent:016x}" if parent else "",
-                error=error,
-                **more,
-            )
-
-        yield span_of(
-            span.id,
-            span.parent,
-            span.kind,
-            span.started,
-            span.duration,
-            span.error,
+        span_id = f"{span.id:016x}"
+        yield Span(
+            trace=trace.id.hex(),
+            id=span_id,
+            kind=span.kind,
+            name=span.name,
+            node=self.node,
+            service=service,
+            time=span.started + trace.clock_offset,
+            duration=span.duration,
+            parent=f"{span.parent:016x}" if span.parent else "",
+            error=span.error,
             fields=dict(span.fields),
             events=list(span.events),
             traceback="".join(span.traceback),
             rejected=_is_rejection(span.error, is_failure=span.is_failure),
         )
-        only = CallAttempt(span.id + 1, span.node, span.started, span.duration, "")
-        for each in (*([only] if span.node else []), *span.attempts):
-            fields = {"node": each.node}
-            yield span_of(
-                each.id,
-                span.id,
-                "attempt",
-                each.started,
-                each.duration,
-                each.error,
-                fields=fields,
-                rejected=each.is_rejected,
+
+        attempts = span.attempts
+        if span.node:  # A first attempt that succeeds isn't recorded, because it matches its call.
+            first = CallAttempt(span.id + 1, span.node, span.started, span.duration, error="")
+            attempts = (first, *attempts)
+        for attempt in attempts:
+            yield Span(
+                trace=trace.id.hex(),
+                id=f"{attempt.id:016x}",
+                kind="attempt",
+                name=span.name,
+                node=self.node,
+                service=service,
+                time=attempt.started + trace.clock_offset,
+                duration=attempt.duration,
+                parent=span_id,
+                error=attempt.error,
+                fields={"node": attempt.node},
+                rejected=attempt.is_rejected,
             )
 
 
@@ -723,22 +753,22 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
         >>> with microos.span("checkout", order="o-1") as span:
         ...     span.event("paid")
     """
-    found = (
-        {safe_str(key): to_field_value(value) for key, value in fields.items()} if fields else EMPTY
-    )
+    values: Mapping[str, Any] = EMPTY
+    if fields:
+        values = {safe_str(key): to_field_value(value) for key, value in fields.items()}
     name = safe_str(name)[: limits.SPAN_NAME_LENGTH]
     recorder = current_recorder()
     if parent is not None:
-        sent = select_trace_headers(parent.items())
-        return OpenSpan(recorder.received("span", name, extract_parent(sent), found))
-    return OpenSpan(recorder.span("span", name, found))
+        remote_parent = extract_parent(select_trace_headers(parent.items()))
+        return OpenSpan(recorder.received("span", name, remote_parent, values))
+    return OpenSpan(recorder.span("span", name, values))
 
 
 def server_span(name: str, parent: Mapping[str, str] | None, **fields: Any) -> RecordedSpan:
     """Like `span`, but for an incoming HTTP request."""
-    found = span(name, parent=parent, **fields)._span
-    found.kind = SERVER
-    return found
+    recorded = span(name, parent=parent, **fields)._span
+    recorded.kind = SERVER
+    return recorded
 
 
 @contextmanager
@@ -789,6 +819,7 @@ def headers() -> dict[str, str]:
 
 def to_field_value(value: Any) -> Any:
     """Convert a field value to an immutable type that every export format supports."""
-    if type(value) in PRIMITIVE_TYPES and not (type(value) is int and abs(value) >= 1 << 63):
+    exceeds_64_bits = type(value) is int and abs(value) >= 1 << 63
+    if type(value) in PRIMITIVE_TYPES and not exceeds_64_bits:
         return value
     return safe_str(value)[: limits.SPAN_TEXT_MAX]

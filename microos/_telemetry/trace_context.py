@@ -83,45 +83,65 @@ def extract_parent(headers: Mapping[str, str]) -> RemoteParent | None:
     text = headers.get("traceparent")
     if text is None:
         return _b3_parent(headers)
-    found = re.fullmatch(PARENT, text.strip(" \t"))
-    if found is None:
+    match = re.fullmatch(PARENT, text.strip(" \t"))
+    if match is None:
         return None
-    version, trace, span, flags, rest = found.groups()
-    if version == "ff" or (version == "00" and rest) or not int(trace, 16) or not int(span, 16):
+    version, trace_id, span_id, flags, extra_fields = match.groups()
+    # Version ff is forbidden, and only future versions may have additional fields.
+    if version == "ff" or (version == "00" and extra_fields):
         return None
-    bits, propagated = int(flags, 16), propagated_headers(headers)
+    if _is_zero(trace_id) or _is_zero(span_id):
+        return None
+    bits = int(flags, 16)
     return RemoteParent(
-        bytes.fromhex(trace), int(span, 16), bool(bits & SAMPLED), propagated, bits & RANDOM
+        trace=bytes.fromhex(trace_id),
+        span=int(span_id, 16),
+        is_sampled=bool(bits & SAMPLED),
+        propagated=propagated_headers(headers),
+        random_flag=bits & RANDOM,
     )
+
+
+def _is_zero(hex_id: str) -> bool:
+    """Return whether an ID consists of zeros, which makes it invalid."""
+    return int(hex_id, 16) == 0
 
 
 def propagated_headers(
     headers: Mapping[str, str], room: int = limits.TRACE_HEADERS_MAX
 ) -> Mapping[str, str]:
     """Return the valid `tracestate` and `baggage` headers, in at most `room` bytes."""
-    state, baggage = headers.get("tracestate", ""), headers.get("baggage", "")
-    found = {}
-    if state and (state := _valid_state(state, room)):
-        found["tracestate"] = state
+    propagated = {}
+    state = headers.get("tracestate", "")
+    if state:
+        state = _valid_state(state, room)
+    if state:
+        propagated["tracestate"] = state
+    # The baggage gets the room that is left, and is dropped rather than truncated.
+    baggage = headers.get("baggage", "")
     if baggage and baggage.isprintable() and len(state) + len(baggage.encode()) <= room:
-        found["baggage"] = baggage
-    return found or EMPTY
+        propagated["baggage"] = baggage
+    return propagated or EMPTY
 
 
 def _valid_state(text: str, room: int) -> str:
     """Normalize and truncate a `tracestate` header. It is dropped if any entry is invalid."""
-    entries = [entry for part in text.split(",") if (entry := part.strip(" \t"))]
+    stripped = [part.strip(" \t") for part in text.split(",")]
+    entries = [entry for entry in stripped if entry]
     if len(entries) > STATE_ENTRIES_MAX or not all(re.fullmatch(ENTRY, each) for each in entries):
         return ""
-    while len(text := ",".join(entries)) > room:
-        long = [index for index, entry in enumerate(entries) if len(entry) > STATE_ENTRY_LONG]
-        del entries[long[-1] if long else -1]
-    return text
+    while len(",".join(entries)) > room:
+        long_indexes = [index for index, each in enumerate(entries) if len(each) > STATE_ENTRY_LONG]
+        if long_indexes:
+            del entries[long_indexes[-1]]
+        else:
+            del entries[-1]
+    return ",".join(entries)
 
 
 def pack_headers(headers: Mapping[str, str], room: int) -> bytes:
     """Encode `tracestate` and `baggage` in at most `room` bytes, for an event or a message."""
-    fitted = propagated_headers(headers, room - 1)
+    fitted = propagated_headers(headers, room - 1)  # The newline takes one byte.
     return f"{fitted.get('tracestate', '')}\n{fitted.get('baggage', '')}".encode()
 
 
@@ -132,14 +152,20 @@ def unpack_headers(packed: bytes) -> Mapping[str, str]:
 
 
 def _b3_parent(headers: Mapping[str, str]) -> RemoteParent | None:
-    trace, span, sampled, *_ = (*headers.get("b3", "").split("-"), "", "", "")
-    if not span:
-        trace, span = headers.get("x-b3-traceid", ""), headers.get("x-b3-spanid", "")
+    """Parse the header `b3: TRACE-SPAN[-SAMPLED[-PARENT]]`, or else the separate B3 headers."""
+    trace_id, _, rest = headers.get("b3", "").partition("-")
+    span_id, _, rest = rest.partition("-")
+    sampled, _, _ = rest.partition("-")
+    if not span_id:
+        trace_id = headers.get("x-b3-traceid", "")
+        span_id = headers.get("x-b3-spanid", "")
         sampled = headers.get("x-b3-flags") or headers.get("x-b3-sampled", "")
-    if not re.fullmatch(B3_IDS, f"{trace}-{span}") or not int(trace, 16) or not int(span, 16):
+    if not re.fullmatch(B3_IDS, f"{trace_id}-{span_id}") or _is_zero(trace_id) or _is_zero(span_id):
         return None
     return RemoteParent(
-        bytes.fromhex(trace.zfill(32)), int(span, 16), sampled in ("1", "d", "true")
+        trace=bytes.fromhex(trace_id.zfill(32)),  # B3 also allows 64-bit trace IDs.
+        span=int(span_id, 16),
+        is_sampled=sampled in ("1", "d", "true"),  # "d" stands for debug, which implies sampling.
     )
 
 

@@ -11,6 +11,7 @@ from collections import deque
 from functools import lru_cache
 from itertools import dropwhile
 from traceback import StackSummary, walk_tb
+from types import FrameType
 
 from microos._base import limits
 from microos._base.exceptions import is_microos_module
@@ -34,25 +35,37 @@ _Frame = tuple[str, int, str]
 def capture_traceback(error: BaseException) -> tuple[str, ...]:
     """Return the parts of a traceback, which together are at most `TRACEBACK_LENGTH` long.
 
-    The parts alternate between a stack and other text. Each exception of a chain or a group gets an
-    equal share of the limit, and loses its outermost frames first. The result is empty for a
-    microos error that never passed through application code.
+    Each exception of a chain or a group contributes three parts: a heading, its stack and its
+    message. It gets an equal share of the limit, and loses its outermost frames first. The result
+    is empty for a microos error that never passed through application code.
     """
-    linked = _flatten(error, "", [])
-    if len(linked) > EXCEPTIONS_SHOWN:
-        half = EXCEPTIONS_SHOWN // 2
-        heading, each = linked[-half]
-        linked[half : 1 - half] = [(OMITTED + heading, each)]
+    linked = _omit_middle(_flatten(error, "", []))
     parts: list[str] = []
-    for heading, each in linked:
-        frames = _application_frames(each)
-        if not frames and len(linked) == 1 and isinstance(each, MicroosError):
+    for heading, exception in linked:
+        frames = _application_frames(exception)
+        if not frames and len(linked) == 1 and isinstance(exception, MicroosError):
             return ()
         room = limits.TRACEBACK_LENGTH // len(linked) - len(heading)
-        message = _message(each)[: min(room // 2, limits.SPAN_TEXT_MAX)] + "\n"
+        message_length = min(room // 2, limits.SPAN_TEXT_MAX)
+        message = _message(exception)[:message_length] + "\n"
         # Round down, so that messages of different lengths share a cache entry.
-        parts += heading, _format_stack(frames, (room - len(message)) // 128 * 128), message
+        stack_length = (room - len(message)) // 128 * 128
+        parts += [heading, _format_stack(frames, stack_length), message]
     return tuple(parts)
+
+
+def stacks_of(parts: tuple[str, ...]) -> tuple[str, ...]:
+    """Return just the stacks from the result of `capture_traceback`."""
+    return parts[1::3]
+
+
+def _omit_middle(linked: list[tuple[str, BaseException]]) -> list[tuple[str, BaseException]]:
+    """Shorten the result of `_flatten` to `EXCEPTIONS_SHOWN` entries, and mark the gap."""
+    if len(linked) <= EXCEPTIONS_SHOWN:
+        return linked
+    half = EXCEPTIONS_SHOWN // 2
+    (heading, exception), *rest = linked[-half:]
+    return [*linked[:half], (OMITTED + heading, exception), *rest]
 
 
 def _flatten(
@@ -62,11 +75,16 @@ def _flatten(
     if len(seen) >= EXCEPTIONS_VISITED or any(each is error for each in seen):
         return []
     seen.append(error)
-    earlier, link = error.__cause__, CAUSE
+
+    earlier = error.__cause__
+    link = CAUSE
     if earlier is None and not error.__suppress_context__:
-        earlier, link = error.__context__, CONTEXT
+        earlier = error.__context__
+        link = CONTEXT
     linked = [] if earlier is None else _flatten(earlier, heading, seen)
+    # The heading goes to the first exception of a chain. The others say how they are linked to it.
     linked.append((link if linked else heading, error))
+
     if isinstance(error, BaseExceptionGroup):
         for number, member in enumerate(error.exceptions[:EXCEPTIONS_VISITED], 1):
             title = f"\nException {number} of {len(error.exceptions)} in the group:\n\n"
@@ -76,14 +94,16 @@ def _flatten(
 
 def _application_frames(error: BaseException) -> tuple[_Frame, ...]:
     """Return the innermost frames, without those through which microos called the application."""
-    stack = dropwhile(
-        lambda entry: is_microos_module(str(entry[0].f_globals.get("__name__"))),
-        walk_tb(error.__traceback__),
-    )
+    stack = dropwhile(_is_microos_frame, walk_tb(error.__traceback__))
+    innermost = deque(stack, maxlen=FRAMES_MAX)
     return tuple(
-        (frame.f_code.co_filename, line, frame.f_code.co_name)
-        for frame, line in deque(stack, FRAMES_MAX)
+        (frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in innermost
     )
+
+
+def _is_microos_frame(entry: tuple[FrameType, int]) -> bool:
+    frame, _ = entry
+    return is_microos_module(str(frame.f_globals.get("__name__")))
 
 
 def _message(error: BaseException) -> str:
@@ -104,6 +124,8 @@ def _format_stack(frames: tuple[_Frame, ...], length: int) -> str:
     text = safe_str("".join(entries))
     if len(title) + len(text) > length or len(frames) == FRAMES_MAX:
         title += "  [outer frames omitted]\n"
-        text = text[len(title) - length :]
+        # Keep the end of the text, and then drop the frame that was cut in two.
+        room = length - len(title)
+        text = text[-room:]
         text = text[max(0, text.find('  File "')) :]
     return title + text

@@ -48,15 +48,8 @@ _default_lock = threading.Lock()
 
 def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
     """Return the response for an error that is being handled, and log it if it is a failure."""
-    kind, status = classify(error)
-    chosen = getattr(error, "http_status", None)
-    if isinstance(chosen, int) and 400 <= chosen < 600:
-        status = chosen
-    elif isinstance(error, UnauthorizedError):
-        status = 401 if error.reason in FAILED_LOGINS else STATUSES.get(error.reason, status)
-    elif _is_deployment_fault(error):
-        status = 500
-
+    kind, api_status = classify(error)
+    status = _public_status(error, api_status)
     failure: dict[str, object] = {"kind": kind, "message": _phrase(status)}
     if status >= 500:
         logger.error("%s %r failed with status %d", method, path, status, exc_info=error)
@@ -67,6 +60,18 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"
     return RawResponse(status, headers | retry_headers(error), encode({"error": failure}))
+
+
+def _public_status(error: MicroosError, api_status: int) -> int:
+    """Return an error's status code, given the one with which the HTTP API would respond."""
+    chosen = getattr(error, "http_status", None)  # The application may set this on its errors.
+    if isinstance(chosen, int) and 400 <= chosen < 600:
+        return chosen
+    if isinstance(error, UnauthorizedError):
+        return 401 if error.reason in FAILED_LOGINS else STATUSES.get(error.reason, api_status)
+    if _is_deployment_fault(error):
+        return 500
+    return api_status
 
 
 def _is_deployment_fault(error: MicroosError) -> bool:

@@ -65,7 +65,9 @@ async def push_to_websocket(
             [error] = group.exceptions
         else:
             return
-        raise error  # Exception handlers, as for `WebSocketException`, don't look into groups.
+        # Exception handlers, as for `WebSocketException`, don't look into groups. Raising the error
+        # inside the `except` clause would make the group its context.
+        raise error
 
 
 async def _send_all(websocket: WebSocket, messages: MessageReader[Any]) -> None:
@@ -90,7 +92,10 @@ async def _receive_all(
     websocket: WebSocket, on_receive: Callable[[Any], Awaitable[object]] | None
 ) -> None:
     with suppress(WebSocketDisconnect):  # `on_receive` may respond to a client that has gone.
-        while (received := await websocket.receive())["type"] != "websocket.disconnect":
+        while True:
+            received = await websocket.receive()
+            if received["type"] == "websocket.disconnect":
+                return
             if on_receive is not None:
                 text = received.get("text")
                 await on_receive(received["bytes"] if text is None else text)

@@ -64,8 +64,8 @@ class SignedBucket:
         return self._verify(key, self._run(lambda bucket: bucket.get(key)))
 
     def read_many(self, keys: list[str]) -> dict[str, bytes]:
-        found = self._run(lambda bucket: bucket.get_many(keys))
-        payloads = {key: self._verify(key, value) for key, value in found.items()}
+        values = self._run(lambda bucket: bucket.get_many(keys))
+        payloads = {key: self._verify(key, value) for key, value in values.items()}
         return {key: payload for key, payload in payloads.items() if payload is not None}
 
     def list_keys(self, prefix: str) -> list[str]:
@@ -113,6 +113,10 @@ class SignedBucket:
     def _update(
         self, key: str, change: Callable[[bytes | None], bytes | None], ttl: float | None
     ) -> bytes | None:
+        """Atomically change a key's payload, and return the new one, or None if `change` declines.
+
+        `change` receives None for a missing key, and declines by returning None.
+        """
         is_deletion = ttl is not None and ttl <= 0
 
         def apply(value: object) -> bytes:

@@ -42,10 +42,13 @@ class MovingWindow(msgspec.Struct, frozen=True, array_like=True):
     def usage(self, now: float, length: int) -> tuple[float, int]:
         """Return the time of the oldest hit that still counts, and the total cost."""
         hits = self._recent(now, length)
-        return hits[0][0] if hits else now, sum(cost for _, cost in hits)
+        if not hits:
+            return now, 0
+        oldest, _ = hits[0]
+        return oldest, sum(cost for _, cost in hits)
 
     def _recent(self, now: float, length: int) -> list[tuple[float, int]]:
-        return [hit for hit in self.hits if hit[0] >= now - length]
+        return [(time, cost) for time, cost in self.hits if time >= now - length]
 
 
 class SlidingWindow(msgspec.Struct, frozen=True, array_like=True):
@@ -59,15 +62,16 @@ class SlidingWindow(msgspec.Struct, frozen=True, array_like=True):
     def with_hit(self, now: float, limit: int, length: int, cost: int) -> SlidingWindow:
         window = self._advanced(now, length)
         previous, previous_ttl, current, _ = window.usage(now, length)
-        if floor(previous * previous_ttl / length) + current + cost > limit:
+        faded_previous = floor(previous * previous_ttl / length)
+        if faded_previous + current + cost > limit:
             raise LimitReachedError
         return SlidingWindow(window.start, previous, current + cost)
 
     def usage(self, now: float, length: int) -> tuple[int, float, int, float]:
         """Return the previous and the current count, each with the seconds until it is gone."""
         window = self._advanced(now, length)
-        left = length - max(0.0, now - window.start)
-        return window.previous, left, window.current, left + length
+        remaining = length - max(0.0, now - window.start)
+        return window.previous, remaining, window.current, remaining + length
 
     def _advanced(self, now: float, length: int) -> SlidingWindow:
         if now < self.start + length:

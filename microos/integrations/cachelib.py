@@ -102,8 +102,8 @@ class BucketCache(BaseCache):
     def get_many(self, *keys: str) -> list[Any]:
         """Return the value of each key or None, using batched requests."""
         names = [self._stored_key(key) for key in keys]
-        found = self._bucket.read_many(names)
-        return [self._loads(found.get(name)) for name in names]
+        payloads = self._bucket.read_many(names)
+        return [self._loads(payloads.get(name)) for name in names]
 
     def has(self, key: str) -> bool:
         """Return whether a key exists."""

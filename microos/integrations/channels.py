@@ -152,6 +152,8 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
                 f"cannot receive from channel {channel}: it belongs to another process, or to a "
                 "node that has been replaced; get a name from new_channel()"
             )
+        # Only the wait happens in the node's thread. We take the message here, with no `await`
+        # before returning it, so that a cancellation can't lose it.
         while (data := boxes.take(channel)) is None:
             await _in_node(boxes, boxes.wait(channel))
         return UNTYPED.decode(data)
@@ -204,10 +206,8 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         """Return the mailboxes of the process's node, which changes after a fork or a failure."""
         features = features_of(handle_of(await awaitable_node()))
         with shared_state.lock:
-            if (
-                self._mailboxes is None
-                or self._mailboxes.portal is not features.kernel.tasks.portal
-            ):
+            portal = features.kernel.tasks.portal
+            if self._mailboxes is None or self._mailboxes.portal is not portal:
                 self._mailboxes = Mailboxes(features, self._options)
             return self._mailboxes
 

@@ -60,7 +60,8 @@ class Microos:
         self, app: Flask | Service | None = None, *services: Service, **options: Any
     ) -> None:
         if isinstance(app, Service):
-            services, app = (app, *services), None
+            services = (app, *services)  # The application was left out.
+            app = None
         self.node: blocking.LazyNode = blocking.lazy(*services, **options)
         """The current process's node, which you can keep in a global variable."""
         self._process_id = 0
@@ -79,6 +80,7 @@ class Microos:
         """
         if "microos" in app.extensions:
             raise RuntimeError(f"the application {app.name!r} already has a Microos extension")
+        # Flask indexes handlers by blueprint and status code. The application's own one prevails.
         if MicroosError not in app.error_handler_spec[None][None]:
             app.register_error_handler(MicroosError, _handle_error)
         app.extensions["microos"] = self
@@ -92,7 +94,8 @@ class Microos:
                 self._process_id = os.getpid()
                 open_if_available(self.node)
             opened = self.node._node  # type: ignore[attr-defined]
-            with using_node(opened if opened in nodes else None):
+            running_node = opened if opened in nodes else None
+            with using_node(running_node):
                 body: Iterable[bytes] = traced(environment, start_response)
                 return body
 
@@ -135,5 +138,5 @@ def create_cache(
 
 
 def _handle_error(error: MicroosError) -> Response:
-    found = public_response(error, request.method, request.path)
-    return Response(found.body, found.status, found.headers)
+    response = public_response(error, request.method, request.path)
+    return Response(response.body, response.status, response.headers)

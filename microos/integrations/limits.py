@@ -88,7 +88,9 @@ def _key(kind: type, key: str) -> str:
 
 
 def _expiry_of(item: Any) -> float:
-    return time.time() + (0.0 if item is None else item.expires or 0.0)
+    if item is None or item.expires is None:
+        return time.time()
+    return time.time() + float(item.expires)
 
 
 class MicroosStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):

@@ -87,39 +87,52 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
         # The application may connect to a database before its lifespan starts.
         instrument((options.get("settings") or Settings.load()).trace)
     app.state.microos = None
-    installation = _Installation()
-    own_lifespan = app.router.lifespan_context
-    build = app.build_middleware_stack
+    installation = _Installation(app, services, options)
+    app.router.lifespan_context = installation.lifespan
+    app.build_middleware_stack = installation.build_middleware_stack  # type: ignore[method-assign]
+
+
+class _Installation:
+    """Wraps an application's lifespan and the construction of its middleware stack."""
+
+    def __init__(
+        self, app: Starlette, services: tuple[Service, ...], options: dict[str, Any]
+    ) -> None:
+        self._app = app
+        self._services = services
+        self._options = options
+        self._original_lifespan = app.router.lifespan_context
+        self._original_build = app.build_middleware_stack
+        self.node: Any = None
+        """The open node. Middleware reads it here, because attributes of `app.state` are slow."""
 
     @asynccontextmanager
-    async def lifespan(started: Any) -> AsyncIterator[Any]:
+    async def lifespan(self, started: Any) -> AsyncIterator[Any]:
         open_node = open_under_trio if trio.lowlevel.in_trio_run() else aio.open
-        async with open_node(*services, **options) as node:
-            app.state.microos = installation.node = node
+        async with open_node(*self._services, **self._options) as node:
+            self._app.state.microos = self.node = node
             supervise(node, app_server.fail_worker)
             try:
                 with using_node(node):
-                    async with own_lifespan(started) as state:
+                    async with self._original_lifespan(started) as state:
                         yield state
             finally:
-                app.state.microos = installation.node = None
+                self._app.state.microos = self.node = None
 
-    def build_middleware_stack() -> ASGIApp:
-        # Starlette builds the stack on startup, when all middleware and mounts have been added.
+    def build_middleware_stack(self) -> ASGIApp:
+        """Add our layers. Starlette calls this on startup, when all others have been added."""
+        app = self._app
         _map_errors(app.router)
         # An application that mounts `create_app` there has chosen to serve the detailed health
         # endpoints.
         serves_health = all(getattr(route, "path", "") != "/microos" for route in app.routes)
-        own = app.user_middleware
-        if own:
-            own.append(Middleware(_ErrorMiddleware))
-        own.insert(0, Middleware(_NodeMiddleware, installation, serves_health))
-        if all(each.cls is not AsgiTracingMiddleware for each in own):  # type: ignore[comparison-overlap]
-            own.insert(0, Middleware(AsgiTracingMiddleware))
-        return build()
-
-    app.router.lifespan_context = lifespan
-    app.build_middleware_stack = build_middleware_stack  # type: ignore[method-assign]
+        layers = app.user_middleware  # The outermost comes first.
+        if layers:
+            layers.append(Middleware(_ErrorMiddleware))
+        layers.insert(0, Middleware(_NodeMiddleware, self, serves_health))
+        if all(layer.cls is not AsgiTracingMiddleware for layer in layers):  # type: ignore[comparison-overlap]
+            layers.insert(0, Middleware(AsgiTracingMiddleware))
+        return self._original_build()
 
 
 def _map_errors(app: object) -> None:
@@ -129,19 +142,13 @@ def _map_errors(app: object) -> None:
     """
     if isinstance(app, Starlette):
         errors = Middleware(_ErrorMiddleware)
-        own = app.user_middleware
-        app.user_middleware = [errors, *own, errors] if own else [errors]
+        layers = app.user_middleware
+        app.user_middleware = [errors, *layers, errors] if layers else [errors]
     if isinstance(app, Starlette | Router):
         for route in app.routes:
             _map_errors(route)
     elif (inner := getattr(app, "app", None)) is not None:  # A mount, a host or middleware.
         _map_errors(inner)
-
-
-class _Installation:
-    """Holds the node for the middleware, because an attribute of `app.state` is slow to read."""
-
-    node: Any = None
 
 
 class _NodeMiddleware:
@@ -165,13 +172,17 @@ class _NodeMiddleware:
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         if path in self._health_paths:
             return await self._serve_health(path, scope, receive, send)
-        response = WatchedResponse(send, self._streams if scope["method"] == "GET" else None)
+
+        streams = self._streams if scope["method"] == "GET" else None
+        response = WatchedResponse(send, streams)
         node = self._installation.node
         token = None if node is None else hosting_node.set(node)  # Cheaper than `using_node`.
         try:
             await self._app(scope, receive, response.send)
         except Exception as error:
-            if response.has_started or not await _respond_to_error(error, scope, receive, send):
+            if response.has_started:  # It is too late to send another status.
+                raise
+            if not await _respond_to_error(error, scope, receive, send):
                 raise
         finally:
             if token is not None:
@@ -181,10 +192,10 @@ class _NodeMiddleware:
 
     async def _serve_health(self, path: str, scope: Scope, receive: Receive, send: Send) -> None:
         with internal_work():  # A health request is neither listed among the traces nor counted.
-            found = await to_thread.run_sync(
+            response = await to_thread.run_sync(
                 check_health, self._health_paths[path], self._get_node, limiter=self._threads
             )
-        await Response(found.body, found.status, found.headers)(scope, receive, send)
+        await Response(response.body, response.status, response.headers)(scope, receive, send)
 
     @cached_property
     def _threads(self) -> CapacityLimiter:
@@ -206,7 +217,9 @@ class _ErrorMiddleware:
         try:
             await self._app(scope, receive, response.send)
         except Exception as error:
-            if response.has_started or not await _respond_to_error(error, scope, receive, send):
+            if response.has_started:  # It is too late to send another status.
+                raise
+            if not await _respond_to_error(error, scope, receive, send):
                 raise
 
 
@@ -214,10 +227,14 @@ async def _respond_to_error(
     error: BaseException, scope: Scope, receive: Receive, send: Send
 ) -> bool:
     """Send the response for a microos error. Return False for any other exception."""
-    while isinstance(error, BaseExceptionGroup) and not error.split(MicroosError)[1]:
-        error = error.exceptions[0]  # Concurrent calls in a task group often fail together.
+    # Concurrent calls in a task group often fail together, and the first stands for all of them.
+    while isinstance(error, BaseExceptionGroup):
+        _, other_errors = error.split(MicroosError)
+        if other_errors is not None:
+            return False
+        error = error.exceptions[0]
     if scope["type"] != "http" or not isinstance(error, MicroosError):
         return False
-    found = public_response(error, scope["method"], scope["path"])
-    await Response(found.body, found.status, found.headers)(scope, receive, send)
+    response = public_response(error, scope["method"], scope["path"])
+    await Response(response.body, response.status, response.headers)(scope, receive, send)
     return True

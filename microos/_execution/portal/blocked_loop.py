@@ -46,40 +46,47 @@ class BlockedLoopDetector:
         self._handlers = handlers
         self._beat = 0.0
         """The time of the event loop's last heartbeat."""
-        self._culprit = ("", "")
+        self._culprit: tuple[str, str] | None = None
         """The name and source line of the handler blocking the loop since the last heartbeat."""
 
     async def run(self) -> None:
         """Monitor the current event loop until cancelled."""
         ended = threading.Event()
         self._beat = time.monotonic()
-        loop = threading.get_ident()
-        threading.Thread(target=self._monitor, args=(loop, ended), daemon=True).start()
+        loop_thread_id = threading.get_ident()
+        threading.Thread(target=self._monitor, args=(loop_thread_id, ended), daemon=True).start()
         try:
             while True:
                 await trio.sleep(HEARTBEAT_INTERVAL)
-                now = time.monotonic()
-                blocked, culprit = now - self._beat - HEARTBEAT_INTERVAL, self._culprit
-                self._beat, self._culprit = now, ("", "")
-                if blocked > REPORT_THRESHOLD and culprit[0]:
-                    handler, line = culprit
-                    log_event(
-                        self._observe,
-                        "warning",
-                        "node.loop_blocked",
-                        seconds=round(blocked, 1),
-                        handler=handler,
-                        line=line,
-                        advice="define the handler with `def` so that it runs in a worker thread",
-                    )
+                self._record_heartbeat()
         finally:
             ended.set()
 
-    def _monitor(self, loop: int, ended: threading.Event) -> None:
+    def _record_heartbeat(self) -> None:
+        """Start a new interval, and report the last one if a handler has prolonged it."""
+        now = time.monotonic()
+        blocked_for = now - self._beat - HEARTBEAT_INTERVAL
+        culprit = self._culprit
+        self._beat = now
+        self._culprit = None
+        if blocked_for <= REPORT_THRESHOLD or culprit is None:
+            return
+        handler, line = culprit
+        log_event(
+            self._observe,
+            "warning",
+            "node.loop_blocked",
+            seconds=round(blocked_for, 1),
+            handler=handler,
+            line=line,
+            advice="define the handler with `def` so that it runs in a worker thread",
+        )
+
+    def _monitor(self, loop_thread_id: int, ended: threading.Event) -> None:
         """Record which handler is blocking the loop. Runs in the watchdog thread."""
         while not ended.wait(POLL_INTERVAL):
             if time.monotonic() - self._beat > HEARTBEAT_INTERVAL + POLL_INTERVAL:
-                frame = sys._current_frames().get(loop)
+                frame = sys._current_frames().get(loop_thread_id)
                 if frame is not None:
                     # If the loop resumes meanwhile, Python 3.11 can return junk for `f_back`.
                     with suppress(AttributeError):

@@ -154,7 +154,8 @@ class AsyncioFrontEnd(FrontEnd):
         self, portal: Portal, loop: asyncio.AbstractEventLoop, threads: BlockingFrontEnd
     ) -> None:
         self._portal = portal
-        self.check_process, self.post = portal.check_process, portal.post
+        self.check_process = portal.check_process
+        self.post = portal.post
         self.loop = loop
         self._threads = threads
         threads.is_in_event_loop = self.owns_running_loop
@@ -171,10 +172,11 @@ class AsyncioFrontEnd(FrontEnd):
         """Return a proxy for a handle, if it needs one."""
         if not handle._needs_proxy:
             return handle
-        base = AsyncioBlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
-            base = AsyncioIteratorProxy
-        return make_proxy(base, handle, self)
+            return make_proxy(AsyncioIteratorProxy, handle, self)
+        if hasattr(handle, "__aenter__"):
+            return make_proxy(AsyncioBlockProxy, handle, self)
+        return make_proxy(Proxy, handle, self)
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
         """Return a coroutine that runs a handle's coroutine in the appropriate thread."""
@@ -218,7 +220,8 @@ class AsyncioFrontEnd(FrontEnd):
         self._threads.check_thread(coroutine)
         ended = loop.create_future()
         post = self._mailbox.post if loop is self.loop else partial(wake, loop)
-        return self._portal.send(coroutine, partial(post, partial(_resolve, ended))), ended
+        request = self._portal.send(coroutine, partial(post, partial(_resolve, ended)))
+        return request, ended
 
     def result(self, request: PortalRequest) -> Any:
         """Return the result of a finished request, or raise its exception."""
@@ -246,7 +249,7 @@ class AsyncioFrontEnd(FrontEnd):
         """Return an async function that runs `function` in the application's event loop."""
 
         async def run(*arguments: Any) -> Any:
-            wrapped = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
+            wrapped = [self.wrap(each) if isinstance(each, Handle) else each for each in arguments]
             call = _AsyncioCall(self.loop, partial(function, *wrapped), self._portal)
             if current_activity.get() is None:
                 self._mailbox.post(call.start)
@@ -255,6 +258,7 @@ class AsyncioFrontEnd(FrontEnd):
             try:
                 await call.ended.wait()
             except trio.Cancelled:
+                # Like a trio task, the function gets to clean up before its caller continues.
                 self._mailbox.post(call.cancel)
                 await self._portal.wait_for_cleanup(call.ended, CANCEL_TIMEOUT)
                 raise
@@ -327,8 +331,10 @@ class _AsyncioCall:
     async def _run(self) -> Any:
         try:
             running = forks.exit_if_forked(self._function)
-            return await (running if self._jobs is None else self._jobs.watch(running))
-        except SystemExit as error:
+            if self._jobs is None:
+                return await running
+            return await self._jobs.watch(running)
+        except SystemExit as error:  # If this left the task, asyncio would stop the event loop.
             self._is_cancelled_by_application = came_from_signal_handler(error)
             raise callback_failure(self.loop, error) from error
 
@@ -407,16 +413,21 @@ class AsyncioBlock(HeldBlock):
     raises `TimeoutError`.
     """
 
-    _is_in_block = _was_interrupted = False
+    _is_in_block = False
+    _was_interrupted = False
+    """Whether we have cancelled the application's task, because the context manager exited."""
 
     async def __aenter__(self) -> Any:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
         assert task is not None
         self._task = task
         self._process = forks.process
-        self._cancelling = task.cancelling()
+        self._earlier_cancellations = task.cancelling()
         self._entered: asyncio.Future[Any] = loop.create_future()
         self._ended: asyncio.Future[None] = loop.create_future()
+
+        # Both callbacks are called in the node's thread, and continue in the application's loop.
         post = LoopMailbox(partial(wake, loop)).post
         self._held = self._start(
             lambda value, end: post(partial(self._on_entered, value, end)),
@@ -425,6 +436,8 @@ class AsyncioBlock(HeldBlock):
         try:
             value = await self._entered
         except asyncio.CancelledError:
+            # The node may have entered the context manager already. `__aexit__` won't be called, so
+            # we wait here until whatever it has acquired is released.
             self._held.cancel()
             await _wait_shielded(self._ended)
             raise
@@ -434,13 +447,14 @@ class AsyncioBlock(HeldBlock):
         return self._convert(value)
 
     def _on_entered(self, value: Any, end: Callable[[], None]) -> None:
-        self._value, self._end = value, end
+        self._value = value
+        self._end = end
         if not self._entered.done():
             self._entered.set_result(value)
 
     def _on_ended(self) -> None:
         _resolve(self._ended)
-        if not self._entered.done():
+        if not self._entered.done():  # Entering has failed, so `__aenter__` raises the error.
             try:
                 self._held.result()
             except Exception as error:
@@ -460,14 +474,22 @@ class AsyncioBlock(HeldBlock):
         self._begin_exit(error)
         abort = None if self._abort is None else partial(self._abort, self._value)
         cancellation = await _wait_shielded(self._ended, abort)
-        is_ours = self._was_interrupted and self._task.uncancel() <= self._cancelling
-        if error is None or (is_ours and isinstance(error, asyncio.CancelledError)):
-            if cancellation is None:
-                self._held.result()
-            else:
-                attach_failure_note(self._held, cancellation)
+
+        # If nobody but `_on_ended` has cancelled the block, its `CancelledError` only stands in for
+        # the context manager's exception.
+        own_error = error
+        if self._was_interrupted:
+            is_only_cause = self._task.uncancel() <= self._earlier_cancellations
+            if is_only_cause and isinstance(error, asyncio.CancelledError):
+                own_error = None
+
+        # The application's exceptions take precedence over that of the context manager.
+        if own_error is not None:
+            attach_failure_note(self._held, own_error)
+        elif cancellation is not None:
+            attach_failure_note(self._held, cancellation)
         else:
-            attach_failure_note(self._held, error)
+            self._held.result()
         if cancellation is not None:
             raise cancellation
 
@@ -483,15 +505,17 @@ async def _wait_shielded(
     Args:
         abort: Called if a cancellation arrives after `CANCELLATION_WINDOW`.
     """
-    cancellation, loop = None, future.get_loop()
+    cancellation = None
+    loop = future.get_loop()
     started = loop.time()  # det: the application's event loop
     # Shield the wait from anyio's level-triggered cancellation, which would cancel every subsequent
     # `await` and turn this into a busy loop.
     anyio = sys.modules.get("anyio")
-    with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+    shield = nullcontext() if anyio is None else anyio.CancelScope(shield=True)
+    with shield:
         while not future.done():
             try:
-                await asyncio.wait([future])
+                await asyncio.wait([future])  # A plain `await` would cancel the future too.
             except asyncio.CancelledError as error:
                 cancellation = error
                 if abort is not None and loop.time() > started + CANCELLATION_WINDOW:
@@ -521,36 +545,55 @@ class AsyncioBlockProxy(Proxy):
 class AsyncioIteratorProxy(AsyncioBlockProxy):
     """The asyncio proxy for a handle that is an async iterator."""
 
-    _next: tuple[PortalRequest, asyncio.Future[None]] | None = None
-    """The outstanding request for the next item, which survives a cancelled `__anext__`."""
+    def __init__(self, handle: Handle, front_end: AsyncioFrontEnd) -> None:
+        super().__init__(handle, front_end)
+        self._front_end_for_reads = _IteratorFrontEnd(front_end)
 
     def __aiter__(self) -> AsyncioIteratorProxy:
         return self
 
     async def __anext__(self) -> Any:
         """Return the next item. On cancellation, an in-flight item is kept for the next read."""
-        front_end = object.__new__(AsyncioFrontEnd)  # `copy.copy` costs more than a buffered read.
-        vars(front_end).update(vars(self._front_end), submit=self._receive)
-        return await front_end.run(self._handle.__anext__())  # type: ignore[attr-defined]
+        return await self._front_end_for_reads.run(self._handle.__anext__())  # type: ignore[attr-defined]
 
-    async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+
+class _IteratorFrontEnd(AsyncioFrontEnd):
+    """The front end for one iterator's reads, whose requests outlive a cancellation.
+
+    By the time a cancellation reaches the node's thread, the request may have taken an item from
+    the iterator already. That item would be lost unless the next read picked up the same request.
+    """
+
+    def __init__(self, front_end: AsyncioFrontEnd) -> None:
+        # The base class's constructor would set up a second front end for the loop. We share the
+        # state of the existing one instead, through `__getattr__`.
+        self._front_end = front_end
+        self.loop = front_end.loop
+        self._pending: tuple[PortalRequest, asyncio.Future[None]] | None = None
+        """The outstanding request for the next item, and its completion future."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._front_end, name)
+
+    async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Return the result left over from a cancelled read, or else run the coroutine."""
-        front_end = self._front_end
         is_sent = False
         try:
             while True:
-                if self._next is None:
+                if self._pending is None:
                     is_sent = True
-                    self._next = front_end.send(coroutine)
-                request, ended = self._next
+                    self._pending = self._front_end.send(coroutine)
+                request, ended = self._pending
                 try:
-                    await asyncio.shield(ended)
+                    await asyncio.shield(ended)  # The next read may have to await it again.
                 except asyncio.CancelledError:
                     request.cancel()
                     raise
-                self._next = None
+                self._pending = None
+                # If an earlier read's request was cancelled in time, it has no item, so we go
+                # around again and send our own.
                 if is_sent or not request.was_cancelled:
-                    return front_end.result(request)
+                    return self._front_end.result(request)
         finally:
             if not is_sent:
-                coroutine.close()
+                coroutine.close()  # Python would warn that it was never awaited.

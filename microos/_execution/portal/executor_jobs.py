@@ -44,15 +44,19 @@ class ExecutorJobs:
     @coroutine
     def watch_rest(self, running: Coroutine[Any, Any, T], waiter: Any) -> Generator[Any, Any, T]:
         """Like `watch`, for a coroutine whose first step has yielded `waiter`."""
+        # This loop does what `await` does, except that it gets to see each future on its way from
+        # the coroutine to the task.
         step: Any
         while True:
             if self._jobs:
                 self._jobs = {each: job for each, job in self._jobs.items() if not job.done()}
             self._add(waiter)
             try:
-                step, value = running.send, (yield waiter)
+                value = yield waiter
+                step = running.send
             except BaseException as error:
-                step, value = running.throw, error
+                value = error
+                step = running.throw
             try:
                 waiter = step(value)
             except StopIteration as ended:
@@ -80,12 +84,11 @@ class ExecutorJobs:
         wait_for_next()
 
     def _add(self, waiter: Any) -> None:
+        """Record the executor job behind `waiter`, if there is one and our activity started it."""
         for callback, context in getattr(waiter, "_callbacks", None) or ():
-            if (
-                isfunction(callback)
-                and callback.__module__ == "asyncio.futures"
-                and context.get(current_activity) is self._activity
-            ):
-                for value in getclosurevars(callback).nonlocals.values():
-                    if isinstance(value, Future):
-                        self._jobs[waiter] = value
+            is_from_asyncio = isfunction(callback) and callback.__module__ == "asyncio.futures"
+            if not is_from_asyncio or context.get(current_activity) is not self._activity:
+                continue
+            for value in getclosurevars(callback).nonlocals.values():
+                if isinstance(value, Future):
+                    self._jobs[waiter] = value

@@ -30,8 +30,12 @@ from microos._base.task_pool import TaskPool
 from microos._execution.handle import context_for_node
 from microos.errors import MicroosError, NoQuorumError, UncertainError
 
-NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "rejected", "cancelled"
-"""The states of a request."""
+# The states of a request. One that is interrupted by the node's shutdown remains `RUNNING`.
+NEW = "new"
+RUNNING = "running"
+ENDED = "ended"
+REJECTED = "rejected"
+CANCELLED = "cancelled"
 
 
 class PortalRequest:
@@ -42,8 +46,14 @@ class PortalRequest:
     """
 
     __slots__ = (
-        *("_context", "_coroutine", "_done", "_error"),
-        *("_portal", "_scope", "_state", "_value"),
+        "_context",
+        "_coroutine",
+        "_done",
+        "_error",
+        "_portal",
+        "_scope",
+        "_state",
+        "_value",
     )
 
     def __init__(
@@ -163,7 +173,9 @@ class Portal:
         self._is_woken = False
         self.has_ended = False
         """Whether the node has stopped. If so, new requests are rejected."""
-        self._pipe_reader = self._pipe_writer = -1
+        self._pipe_reader = -1
+        self._pipe_writer = -1
+        """The pipe that wakes the node's thread. Both ends are -1 until `_run` has started."""
         self._cleanups: dict[trio.CancelScope, None] | None = {}
         """The cancel scopes of pending `wait_for_cleanup` calls; None after `abandon_cleanups`."""
 
@@ -212,6 +224,8 @@ class Portal:
 
         Functions must not raise. If the node has stopped, requests are rejected.
         """
+        # Append before reading the flags. The node's thread changes them before it empties the
+        # inbox, so either it finds the item or we see the change.
         self._inbox.append(item)
         if self.has_ended:
             self._reject_all()
@@ -220,7 +234,7 @@ class Portal:
                 self._is_woken = True
                 if self._pipe_writer >= 0:
                     os.write(self._pipe_writer, b"\0")
-                else:
+                else:  # This is the first item, so nothing reads the inbox yet.
                     self._token.run_sync_soon(self._begin)
             except trio.RunFinishedError:
                 self.close()
@@ -305,12 +319,14 @@ class Portal:
         # another wakeup.
         self._is_woken = False
         for _ in range(limits.PORTAL_BATCH):
-            if (item := _pop_first(self._inbox)) is None:
+            item = _pop_first(self._inbox)
+            if item is None:
                 return
             if isinstance(item, PortalRequest):
                 workers.start(item.run)
             else:
                 item()
+        # The batch is full. Wake ourselves for the rest, after the node's other tasks have run.
         self._is_woken = True
         os.write(self._pipe_writer, b"\0")
 

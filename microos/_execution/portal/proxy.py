@@ -150,6 +150,8 @@ class Proxy:
             )
         self._front_end.check_process()
         value = getattr(self._handle, name)
+        # Storing a wrapper in the instance keeps later lookups from reaching this method. Other
+        # attributes may change, so they are read each time.
         if isinstance(value, MethodType):
             value = self.__dict__[name] = _proxy_method(value, self._front_end)
         elif isinstance(value, Handle):
@@ -171,14 +173,12 @@ def make_proxy(base: type[Proxy], handle: Handle, front_end: FrontEnd) -> Proxy:
 
 @functools.cache
 def _proxy_class(base: type[Proxy], kind: type[Handle]) -> type[Proxy]:
-    methods = {
-        name: _MethodStub(name, function)
-        for name, function in getmembers(kind, isfunction)
-        if not name.startswith("_") and not (name == "aclose" and hasattr(base, "close"))
-    }
-    return type(
-        kind.__name__, (base,), {"__module__": kind.__module__, "__doc__": getdoc(kind), **methods}
-    )
+    namespace: dict[str, Any] = {"__module__": kind.__module__, "__doc__": getdoc(kind)}
+    for name, function in getmembers(kind, isfunction):
+        is_renamed = name == "aclose" and hasattr(base, "close")  # As in the blocking API.
+        if not name.startswith("_") and not is_renamed:
+            namespace[name] = _MethodStub(name, function)
+    return type(kind.__name__, (base,), namespace)
 
 
 class _MethodStub:
@@ -331,6 +331,7 @@ async def run_block(manager: Any, entered: OnEntered, block: Activity) -> None:
             token.run_sync_soon(block.end, end)
 
     async with manager as value:
+        # The application's block counts as running code until it calls `end`.
         block.submit(end)
         entered(value, end)
         await block.wait_ended()

@@ -42,6 +42,8 @@ from microos.errors import OverloadedError, UnavailableError, UncertainError
 RESPONSE_TIMEOUT = 10.0
 """Seconds to wait for a synchronous method that has to run in the node's thread."""
 
+_NO_TIMEOUT = -1
+"""The timeout with which `Lock.acquire` waits indefinitely."""
 
 STUCK_AFTER = 10.0
 """A handler that is still running this many seconds after its deadline is considered stuck."""
@@ -145,6 +147,7 @@ class _HandlerPool:
     """Limits how many `def` handlers run concurrently, and detects when all of them are stuck."""
 
     def __init__(self, threads: int, observe: Callable[[str, object], None]) -> None:
+        self._size = threads
         self._threads = [trio.CapacityLimiter(threads) for _ in range(limits.RPC_DEPTHS)]
         """One limiter per nesting depth, because a handler holds its thread during nested calls."""
         self._observe = observe
@@ -164,32 +167,35 @@ class _HandlerPool:
         Raises:
             OverloadedError: If every thread is running a handler whose deadline has long passed.
         """
-        count = int(self._threads[0].total_tokens)
-        if len(self._abandoned) < count:
+        if len(self._abandoned) < self._size:
             return
+        # Prune the list in place, because the calls in progress hold its `append` method.
         self._abandoned[:] = [job for job in self._abandoned if not job.ended.is_set()]
-        latest = trio.current_time() - STUCK_AFTER
-        stuck = sum(job.abandoned_at <= latest for job in self._abandoned)
-        was_stuck, self._is_stuck = self._is_stuck, stuck >= count
-        if self._is_stuck:
-            if not was_stuck:
-                log_event(
-                    self._observe,
-                    "warning",
-                    "node.threads_stuck",
-                    threads=count,
-                    advice=(
-                        "add timeouts to the blocking calls in these handlers, then restart the "
-                        "application"
-                    ),
-                )
-            overloaded = OverloadedError(
-                f"the handler was not started: all {count} worker threads on this instance are "
-                "occupied by handlers that have exceeded their deadlines; add timeouts to "
-                "blocking calls in those handlers",
-                reason="shed",
+        cutoff = trio.current_time() - STUCK_AFTER
+        stuck_jobs = [job for job in self._abandoned if job.abandoned_at <= cutoff]
+        if len(stuck_jobs) < self._size:
+            self._is_stuck = False
+            return
+
+        if not self._is_stuck:  # Warn once, rather than for every call that is shed.
+            self._is_stuck = True
+            log_event(
+                self._observe,
+                "warning",
+                "node.threads_stuck",
+                threads=self._size,
+                advice=(
+                    "add timeouts to the blocking calls in these handlers, then restart the "
+                    "application"
+                ),
             )
-            raise mark_as_request_error(overloaded)
+        overloaded = OverloadedError(
+            f"the handler was not started: all {self._size} worker threads on this instance are "
+            "occupied by handlers that have exceeded their deadlines; add timeouts to "
+            "blocking calls in those handlers",
+            reason="shed",
+        )
+        raise mark_as_request_error(overloaded)
 
 
 class BlockingFrontEnd(FrontEnd):
@@ -206,10 +212,11 @@ class BlockingFrontEnd(FrontEnd):
         self, portal: Portal, threads: int, observe: Callable[[str, object], None]
     ) -> None:
         self._portal = portal
-        self.check_process, self.post = portal.check_process, portal.post
+        self.check_process = portal.check_process
+        self.post = portal.post
         self._call_pool = _HandlerPool(threads, observe)
         self._stream_pool = _HandlerPool(threads, observe)
-        self.is_in_event_loop: Callable[[], bool] = bool
+        self.is_in_event_loop: Callable[[], bool] = lambda: False
         """Returns whether the current thread is running the application's event loop."""
 
     # Called by the application.
@@ -219,10 +226,11 @@ class BlockingFrontEnd(FrontEnd):
 
     def wrap(self, handle: Any) -> Any:
         """Return a proxy for a handle."""
-        base = ThreadBlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
-            base = ThreadIteratorProxy
-        return make_proxy(base, handle, self)
+            return make_proxy(ThreadIteratorProxy, handle, self)
+        if hasattr(handle, "__aenter__"):
+            return make_proxy(ThreadBlockProxy, handle, self)
+        return make_proxy(Proxy, handle, self)
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a handle's coroutine and return its result."""
@@ -230,7 +238,7 @@ class BlockingFrontEnd(FrontEnd):
             return self.run_in_caller(coroutine)
         if self.is_in_event_loop():
             _reject_in_event_loop(coroutine)
-        return self._run(coroutine, -1)
+        return self._run(coroutine, _NO_TIMEOUT)
 
     def run_in_caller(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         if self.is_in_event_loop():
@@ -246,7 +254,7 @@ class BlockingFrontEnd(FrontEnd):
         raise AssertionError(f"{coroutine!r} is marked with `in_caller` but was suspended")
 
     async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        return self._run(coroutine, -1)
+        return self._run(coroutine, _NO_TIMEOUT)
 
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and return its result.
@@ -274,12 +282,20 @@ class BlockingFrontEnd(FrontEnd):
             raise UncertainError(f"the operation may take effect, but {problem}") from None
 
     def _run(self, coroutine: Coroutine[Any, Any, Any], timeout: float) -> Any:
+        """Run a coroutine in the node's thread, and block until it has finished.
+
+        Raises:
+            _NoResponseError: If that takes longer than `timeout` seconds.
+        """
         self.check_thread(coroutine)
         job = current_job.get()
         if job is not None and job.is_abandoned:
             coroutine.close()
             raise interruption_error(CANCELLED)
-        ended = allocate_lock()  # A bare lock is the fastest way to wake a thread.
+
+        # A bare lock is the fastest way to wake a thread. We take it now, so that acquiring it
+        # again blocks until the node's thread has released it.
+        ended = allocate_lock()
         ended.acquire()
         request = self._portal.send(coroutine, ended.release)
         if job is not None:
@@ -287,7 +303,7 @@ class BlockingFrontEnd(FrontEnd):
         try:
             if not shared_state.wait_unlocked(ended.acquire, timeout=timeout):
                 raise _NoResponseError
-        except BaseException:
+        except BaseException:  # The timeout, or an exception from a signal handler.
             request.cancel()
             raise
         finally:
@@ -333,7 +349,7 @@ class BlockingFrontEnd(FrontEnd):
             )
 
         async def run(*arguments: Any) -> Any:
-            wrapped = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
+            wrapped = [self.wrap(each) if isinstance(each, Handle) else each for each in arguments]
             if not is_handler:
                 return await _run_in_thread(partial(function, *wrapped), _no_limit)
             pool = self._stream_pool if has_streams else self._call_pool
@@ -369,6 +385,9 @@ async def _run_in_thread(
 
     Threads can't be cancelled. Instead, once the calling task is cancelled, any node operation that
     the thread attempts raises an error.
+
+    Args:
+        on_abandoned: Called with the job if the calling task is cancelled.
     """
     job = _ThreadJob()
 
@@ -391,6 +410,7 @@ async def _run_in_thread(
         on_abandoned(job)
         raise
     finally:
+        # An abandoned function may still be running, so its job ends the activity by itself.
         if not job.is_abandoned:
             job.end_activity()
     if error is None:
@@ -413,34 +433,40 @@ class ThreadBlock(HeldBlock):
         self._process = forks.process
         self._updates: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
         """Receives the context manager's value and exit function, then None once it has exited."""
-        held = self._held = self._start(
+        self._held = self._start(
             lambda value, end: self._updates.put((value, end)), lambda: self._updates.put(None)
         )
+        held = self._held
+        job = current_job.get()
+        entered = self._wait_for_entry(job)
+        if entered is None:
+            held.result()  # This raises whatever kept the context manager from being entered.
+            raise AssertionError(
+                "the context manager exited before it was entered, without raising an exception"
+            )
+        if job is not None and job.is_abandoned:  # The cancellation may have raced with entry.
+            held.cancel()
+            self._updates.get()  # Wait until the context manager has exited.
+            raise interruption_error(CANCELLED)
+        self._value, self._end = entered
+        return self._convert(self._value)
+
+    def _wait_for_entry(self, job: _ThreadJob | None) -> tuple[Any, Callable[[], None]] | None:
+        """Return the first item of `_updates`. Until then, abandoning `job` cancels the entry."""
         # The handler's deadline may cancel entry into the context manager, but must not force an
         # early exit. The thread can't be interrupted, so any lock must remain held until the thread
         # leaves the `with` block.
-        job = current_job.get()
+        held = self._held
         if job is not None and isinstance(held, PortalRequest):
             job.begin(held)
         try:
-            entered = self._updates.get()
+            return self._updates.get()
         except BaseException:  # KeyboardInterrupt
             held.cancel()
             raise
         finally:
             if job is not None and isinstance(held, PortalRequest):
                 del job.requests[held]
-        if entered is None:
-            held.result()
-            raise AssertionError(
-                "the context manager exited before it was entered, without raising an exception"
-            )
-        if job is not None and job.is_abandoned:  # The cancellation may have raced with entry.
-            held.cancel()
-            self._updates.get()
-            raise interruption_error(CANCELLED)
-        self._value, self._end = entered
-        return self._convert(self._value)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._process != forks.process:

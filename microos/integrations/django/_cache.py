@@ -65,11 +65,11 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist, using batched requests."""
-        stored = {key: self._stored_key(key, version) for key in keys}
-        found: dict[str, bytes] = {}
+        names = {key: self._stored_key(key, version) for key in keys}
+        payloads: dict[str, bytes] = {}
         with self._outage_policy():
-            found = self._bucket.read_many(list(stored.values()))
-        return {key: _value_of(found[name]) for key, name in stored.items() if name in found}
+            payloads = self._bucket.read_many(list(names.values()))
+        return {key: _value_of(payloads[name]) for key, name in names.items() if name in payloads}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether a key exists."""
@@ -148,10 +148,12 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             prefix: The prefix of the keys. Defaults to the cache's `KEY_PREFIX`.
             itersize: The number of keys to delete at a time. Defaults to 1,024.
         """
+        if prefix is None:
+            prefix = self.key_prefix
+        if version is None:
+            version = self.version
         full_pattern = self.key_func(
-            _fnmatch_pattern_of(pattern),
-            glob.escape(str(self.key_prefix if prefix is None else prefix)),
-            self.version if version is None else version,
+            _fnmatch_pattern_of(pattern), glob.escape(str(prefix)), version
         )
         batch_size = itersize or limits.KV_BULK_KEYS
         deleted = 0
@@ -204,6 +206,7 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
     def _set_all(
         self, items: list[tuple[Any, Any]], timeout: Any, version: int | None
     ) -> list[Any]:
+        """Store values, and return the keys of those that weren't stored."""
         payloads = {}
         too_large = []
         for key, value in items:
@@ -214,7 +217,7 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         with self._outage_policy():
             self._bucket.write_many(payloads, self._ttl(timeout))
             return too_large
-        return [key for key, _ in items]
+        return [key for key, _ in items]  # An outage was ignored.
 
     def _cacheable_payload(self, key: Any, value: Any, version: int | None) -> bytes | None:
         full_key = self.make_key(key, version)
@@ -223,22 +226,27 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             return payload
         logger.warning(
             "not caching %r: its size (%d bytes) exceeds the limit of %d bytes",
-            *(full_key, len(payload), PAYLOAD_MAX),
+            full_key,
+            len(payload),
+            PAYLOAD_MAX,
         )
         return None
 
     def _candidates(self, pattern: str) -> list[str]:
         """Return the stored keys that match a pattern, and the hashed ones, which might."""
         literal_start = re.split(r"[*?[]", pattern)[0]
-        listed = self._bucket.list_keys(literal_start if _is_storable(literal_start) else "")
-        matches = [n for n in listed if not n.startswith(HASHED) and fnmatchcase(n, pattern)]
+        prefix = literal_start if _is_storable(literal_start) else ""
+        unhashed = [name for name in self._bucket.list_keys(prefix) if not name.startswith(HASHED)]
+        matches = [name for name in unhashed if fnmatchcase(name, pattern)]
         return matches + self._bucket.list_keys(HASHED)
 
     def _delete_matches(self, names: list[str], pattern: str) -> int:
         payloads = self._bucket.read_many(names)
         matches = {name for name in payloads if fnmatchcase(_key_of(payloads[name]), pattern)}
         # Also delete a value that we can't verify, which a worker with a newer key may accept.
-        self._bucket.delete_many([n for n in names if n in matches or n not in payloads])
+        self._bucket.delete_many(
+            [name for name in names if name in matches or name not in payloads]
+        )
         return len(matches)
 
     def _stored_key(self, key: Any, version: int | None) -> str:
@@ -246,7 +254,8 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         return full_key if _is_storable(full_key) else hashed(full_key)
 
     def _ttl(self, timeout: Any) -> float:
-        timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        if timeout is DEFAULT_TIMEOUT:
+            timeout = self.default_timeout
         return inf if timeout is None else float(timeout)
 
 
@@ -272,8 +281,8 @@ def _value_of(payload: bytes) -> Any:
 def _fnmatch_pattern_of(pattern: str) -> str:
     """Translate Redis's escapes and negated sets, which `fnmatch` writes as `[*]` and `[!a]`."""
 
-    def translate(found: re.Match[str]) -> str:
-        escaped = found[1]
+    def translate(match: re.Match[str]) -> str:
+        escaped = match[1]
         return "[!" if escaped is None else glob.escape(escaped)
 
     return re.sub(r"\\(.)|\[\^", translate, pattern, flags=re.DOTALL)

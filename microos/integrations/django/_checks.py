@@ -37,29 +37,31 @@ def check_settings(**options: Any) -> list[checks.CheckMessage]:
 
 def check_services(**options: Any) -> list[checks.CheckMessage]:
     hint = "Its tasks won't run. Silence this warning if the project doesn't need them."
-    found = [checks.Warning(each, hint, id="microos.W001") for each in _project.import_project()]
+    messages = [checks.Warning(each, hint, id="microos.W001") for each in _project.import_project()]
     try:
         all_services()
     except (SettingsError, ImportError) as error:
-        found.append(checks.Error(str(error), id="microos.E002"))
+        messages.append(checks.Error(str(error), id="microos.E002"))
     if any(each is not project_node for each in list(lazy_nodes)):
         problem = "the project creates a node with microos.blocking.lazy, but the app has its own"
         hint = f"Use {_project.APP}.node, and declare services in an app's services.py or tasks.py."
-        found.append(checks.Error(problem, hint, id="microos.E003"))
-    return found
+        messages.append(checks.Error(problem, hint, id="microos.E003"))
+    return messages
 
 
 def check_backends(**options: Any) -> list[checks.CheckMessage]:
     """Load our backends, which Django would otherwise do only when a request first needs them."""
-    found = []
+    messages = []
     for setting, alias, entry in _configured_backends():
         try:
             backend = import_string(entry["BACKEND"])
             if setting == "CHANNEL_LAYERS":
                 backend(**entry.get("CONFIG", {}))  # This validates the options, and opens nothing.
         except (ImportError, TypeError, ValueError) as error:
-            found.append(checks.Error(str(error), obj=f"{setting}[{alias!r}]", id="microos.E004"))
-    return found
+            messages.append(
+                checks.Error(str(error), obj=f"{setting}[{alias!r}]", id="microos.E004")
+            )
+    return messages
 
 
 def _configured_backends() -> Iterator[tuple[str, str, dict[str, Any]]]:

@@ -120,10 +120,10 @@ def _route_of(request: HttpRequest) -> str | None:
 
 
 def _health_response(request: HttpRequest) -> HttpResponse:
-    found = check_health(PATHS[request.path_info], process_node)
+    health = check_health(PATHS[request.path_info], process_node)
     # Django leaves it to the server to drop the body, and gunicorn warns each time that it does.
-    body = b"" if request.method == "HEAD" else found.body
-    response = HttpResponse(body, status=found.status, headers=found.headers)
-    response["Content-Length"] = len(found.body)
+    body = b"" if request.method == "HEAD" else health.body
+    response = HttpResponse(body, status=health.status, headers=health.headers)
+    response["Content-Length"] = len(health.body)
     response._has_been_logged = True  # Django would mail each failing response to the `ADMINS`.
     return response

@@ -109,6 +109,7 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         return served is None or not set(_project.task_backend_aliases()) <= set(served)
 
     def _block_for_role(self) -> ThreadBlock:
+        """Return the context manager that opens the node in the process's current role."""
         if self not in lazy_nodes:
             raise ImproperlyConfigured(f'add "{_project.APP}" to INSTALLED_APPS to use its node')
         settings = _project.project_options().settings
@@ -149,17 +150,19 @@ def all_services() -> list[Service]:
         SettingsError: If two services have the same name, or `TASKS` is invalid.
     """
     _project.import_project()
-    own = Service(_project.service_name())
+    project_service = Service(_project.service_name())
     if _project.task_backend_aliases():
         from microos.integrations.django._task_backend import queue_service  # It needs an extra.
 
-        own = queue_service()
-    return [own, *_project.declared_services()]
+        project_service = queue_service()
+    return [project_service, *_project.declared_services()]
 
 
 def _block(settings: Settings, services: list[Service], *, is_test: bool = False) -> ThreadBlock:
     """Like `blocking.open`, but with an event loop for the `async def` functions."""
-    open_node = opener(services, (), settings, (), None, False)
+    open_node = opener(
+        services, seeds=(), settings=settings, middleware=(), observe=None, client=False
+    )
 
     def for_threads(opened: Node) -> Any:
         store = features_of(opened).task_store

@@ -44,7 +44,7 @@ def enqueue_on_commit(task: Any, /, *arguments: Any, **keywords: Any) -> None:
         ...         order.save()
         ...         enqueue_on_commit(ship, order.pk, delay=60)
     """
-    if hasattr(task, "get_backend"):
+    if hasattr(task, "get_backend"):  # This is a task of `django.tasks`.
         from microos.integrations.django._task_backend import bind_call  # It may need an extra.
 
         enqueue = bind_call(task, arguments, keywords)
@@ -64,6 +64,7 @@ def _enqueue(task: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) ->
 
 
 def _on_commit_of_all(function: Callable[[], object]) -> None:
+    """Call `function` once the last of this thread's open transactions has committed."""
     # `TestCase` opens a transaction on every database, but a test captures the callbacks of one.
     waiting = {
         connection.alias

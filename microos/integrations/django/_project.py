@@ -96,7 +96,9 @@ def import_project() -> list[str]:
                 import_module(f"{app.name}.{name}")
             except ModuleNotFoundError as error:
                 # Many libraries ship optional tasks for Celery, which need not be installed.
-                if {"site-packages", "dist-packages"}.isdisjoint(Path(app.path).parts):
+                directories = Path(app.path).parts
+                is_library = "site-packages" in directories or "dist-packages" in directories
+                if not is_library:
                     raise
                 problems.append(f"cannot import {app.name}.{name}: {error}")
     if _project_package():
@@ -112,19 +114,26 @@ def declared_services() -> list[Service]:
     """
     names = [_project_package(), *(app.name for app in apps.get_app_configs())]
     packages = tuple(f"{name}." for name in names)
-    found: dict[str, Service] = {}
-    origins: dict[str, str] = {}
+    services: dict[str, Service] = {}
+    first_seen_in: dict[str, str] = {}
     for module_name, module in sys.modules.copy().items():
         if not f"{module_name}.".startswith(packages):
             continue
-        # `isinstance` would evaluate Django's lazy objects.
-        values = list(getattr(module, "__dict__", {}).values())
-        for service in (each for each in values if issubclass(type(each), Service)):
-            origin = origins.setdefault(service.name, module_name)
-            if found.setdefault(service.name, service) is not service:
+        for service in _services_in(module):
+            if service.name not in services:
+                services[service.name] = service
+                first_seen_in[service.name] = module_name
+            elif services[service.name] is not service:  # Importing the same one is fine.
+                origin = first_seen_in[service.name]
                 problem = f"{origin} and {module_name} both create a service {service.name!r}"
                 raise SettingsError([f"{problem}; rename one, or import it from the other module"])
-    return [found[name] for name in sorted(found)]
+    return [services[name] for name in sorted(services)]
+
+
+def _services_in(module: object) -> list[Service]:
+    values = list(getattr(module, "__dict__", {}).values())
+    # `isinstance` would evaluate Django's lazy objects.
+    return [value for value in values if issubclass(type(value), Service)]
 
 
 def task_backend_aliases() -> list[str]:

@@ -51,7 +51,8 @@ class SessionStore(SessionBase):  # type: ignore[misc]
         data = self._read(self.session_key)
         if data is None:
             self._session_key = None
-        return {} if data is None else self.decode(data)
+            return {}
+        return self.decode(data)
 
     def exists(self, session_key: str | None) -> bool:
         """Return whether a session exists and hasn't expired."""
@@ -79,7 +80,7 @@ class SessionStore(SessionBase):  # type: ignore[misc]
             if not self._bucket.add(key, payload, ttl):
                 raise CreateError
         elif self._bucket.replace(key, lambda _: payload, ttl) is None:
-            raise UpdateError
+            raise UpdateError  # The session is gone, and saving it would undo a logout.
 
     def delete(self, session_key: str | None = None) -> None:
         """Delete a session, which defaults to this one."""

@@ -139,6 +139,7 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Store a task, and return its `TaskResult`."""
         self.validate_task(task)
+        # The worker only receives the path, so that has to lead back to this function.
         if _import_task(task.module_path).func is not task.func:
             raise InvalidTask(f"{task.module_path} is another task; give each its own name")
         call = QueuedCall(
@@ -236,7 +237,8 @@ def _errors(details: TaskDetails) -> list[Any]:
     """Return a `TaskError` for each attempt that has failed, and for any other reason to fail."""
     texts = [attempt.error for attempt in details.history if attempt.outcome == "failed"]
     last_outcome = details.history[-1].outcome if details.history else ""
-    if STATUSES.get(details.status.state) == "FAILED" and last_outcome != "failed":
+    has_failed = STATUSES.get(details.status.state) == "FAILED"
+    if has_failed and last_outcome != "failed":  # It was cancelled, for example.
         texts.append(details.status.error or f"the task was {details.status.state}")
     errors = []
     for number, text in enumerate(texts, 1):
@@ -295,13 +297,14 @@ class _Attempt:
 
     def __enter__(self) -> Self:
         now = timezone.now()
+        # Django counts the attempts by their workers. Asking who made the earlier ones could fail.
+        earlier_workers = [""] * (current_task().attempt - 1)
         _set(
             self._result,
             status=base.TaskResultStatus.RUNNING,
             started_at=now,
             last_attempted_at=now,
-            # Django counts the attempts by this list. Asking who made the earlier ones could fail.
-            worker_ids=[""] * (current_task().attempt - 1) + [current_node().name],
+            worker_ids=[*earlier_workers, current_node().name],
         )
         signals.task_started.send(MicroosTaskBackend, task_result=self._result)
         return self
@@ -339,16 +342,21 @@ def queue_service() -> Service:
     """
     service = Service(_project.service_name())
     for alias in _project.task_backend_aliases():
-        entry = settings.TASKS[alias]
         try:
-            options = _task_options(entry.get("OPTIONS", {}))
-            for queue in dict.fromkeys(entry.get("QUEUES") or [base.DEFAULT_TASK_QUEUE_NAME]):
-                for is_async in (False, True):
-                    name = _function_name(alias, queue, is_async=is_async)
-                    service.task(name=name, **options)(_new_runner(name, is_async=is_async))
+            _declare_queues(service, alias, settings.TASKS[alias])
         except (TypeError, ValueError) as error:
             raise SettingsError([f"TASKS[{alias!r}]: {error}"]) from None
     return service
+
+
+def _declare_queues(service: Service, alias: str, entry: Mapping[str, Any]) -> None:
+    options = _task_options(entry.get("OPTIONS", {}))
+    queues = entry.get("QUEUES") or [base.DEFAULT_TASK_QUEUE_NAME]
+    for queue in dict.fromkeys(queues):  # A queue may be listed twice.
+        for is_async in (False, True):
+            name = _function_name(alias, queue, is_async=is_async)
+            declare = service.task(name=name, **options)
+            declare(_new_runner(name, is_async=is_async))
 
 
 def _task_options(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -382,7 +390,7 @@ class _Runners:
 
     def __getattr__(self, name: str) -> Any:
         if not name.startswith("__") and not vars(self):
-            queue_service()
+            queue_service()  # This calls `_new_runner`, which sets our attributes.
         return object.__getattribute__(self, name)
 
 

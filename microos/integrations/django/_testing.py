@@ -61,11 +61,13 @@ def _note_connection(connection: Any, **details: object) -> None:
 
 def _test_transactions() -> dict[Any, list[Any]]:
     """Return the `atomic` blocks that `TestCase` has opened, outermost first, by connection."""
-    found = {}
+    transactions = {}
+    # The test's thread may change both collections in the meantime, so we iterate over copies.
     for connection in list(_main_connections):
-        if blocks := [each for each in list(connection.atomic_blocks) if each._from_testcase]:
-            found[connection] = blocks
-    return found
+        blocks = [block for block in list(connection.atomic_blocks) if block._from_testcase]
+        if blocks:
+            transactions[connection] = blocks
+    return transactions
 
 
 def has_transaction() -> bool:
@@ -86,6 +88,8 @@ def borrow_connections() -> None:
         ended = RejectedError("the test that enqueued this task has ended")
         vars(ended)[ORIGIN] = "application"  # One of our own errors would be retried.
         raise ended
+
+    # Remember this thread's own connections, for `return_connections` to restore.
     _borrower.own = {}
     for connection in transactions:
         _borrower.own[connection] = connections[connection.alias]
@@ -108,9 +112,15 @@ async def run_within_test(served: Collection[str], handle: TaskHandle[Any]) -> N
     transactions = _test_transactions()
     if not transactions or (await handle.status()).name not in served:
         return
-    _transactions[handle.id] = next(iter(transactions.values()))[-1]
+    # The innermost block belongs to the test, whereas the outer one lasts for its whole class.
+    blocks = next(iter(transactions.values()))
+    _transactions[handle.id] = blocks[-1]
+
     give_up_at = trio.current_time() + START_TIMEOUT
-    while (state := (await handle.status()).state) in ("queued", "running"):
+    while True:
+        state = (await handle.status()).state
+        if state not in ("queued", "running"):
+            break
         if state == "queued" and trio.current_time() > give_up_at:
             logger.warning("task %s hasn't started, so the test continues without it", handle.id)
             return
