@@ -85,3 +85,25 @@ def test_a_path_that_a_signal_interrupted_is_closed_and_never_reused(
 
     assert interrupted.is_closed
     assert following is not interrupted
+
+
+def test_the_node_finishes_the_work_that_an_operation_leaves_behind() -> None:
+    node_callbacks: list[Callable[[], None]] = []
+    portal: Any = SimpleNamespace(post=node_callbacks.append)
+    clock: Any = SimpleNamespace(
+        now=float, timer=float, wall=float, call_at=lambda _, due: node_callbacks.append(due)
+    )
+    pool = ThreadPaths(FakeRegistry(), portal, clock)
+    finished = []
+
+    async def operation(path: FakePath) -> None:
+        path.scheduler.call_soon(lambda: finished.append("read repair"))
+
+    with pytest.raises(StopIteration):
+        pool.run(operation, ()).send(None)
+    assert not finished
+    while node_callbacks:
+        node_callbacks.pop(0)()
+
+    assert finished == ["read repair"]
+    pool.close()

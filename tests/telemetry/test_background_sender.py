@@ -5,7 +5,9 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -86,6 +88,19 @@ def test_flush_does_not_wait_for_a_hung_destination(monkeypatch: pytest.MonkeyPa
     assert not sender.has_exited
     release.set()
     sender._thread.join()
+
+
+def test_hung_destinations_share_one_flush_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits: list[float] = []
+    senders = [BackgroundSender[int]("test", print, print) for _ in range(3)]
+    for sender in senders:  # Each join uses up its timeout, in virtual time.
+        monkeypatch.setattr(sender, "_thread", SimpleNamespace(join=waits.append))
+    clock = SimpleNamespace(monotonic=lambda: sum(waits), sleep=time.sleep)
+    monkeypatch.setattr(background_sender, "time", clock)
+
+    flush(senders)
+
+    assert waits == [background_sender.FLUSH_TIMEOUT, 0.0, 0.0]
 
 
 def test_parent_and_child_each_deliver_their_own_items_at_exit() -> None:
