@@ -42,6 +42,10 @@ def test_a_configured_url_keeps_only_its_server_and_path() -> None:
     assert redact_url("https://ann:s/s@h:1/a.json?k=s") == "https://REDACTED@h:1/a.json?REDACTED"
 
 
+def test_a_query_that_contains_an_at_sign_is_redacted_entirely() -> None:
+    assert "hunter2" not in redact_url("redis://cache?user=ann@example.com&password=hunter2")
+
+
 def test_userinfo_is_sent_as_basic_authentication_but_not_after_a_redirect() -> None:
     request = request_for("http://Aladdin:open%20sesame@h:1/a?b=c", {})
 

@@ -102,8 +102,10 @@ def test_the_node_finishes_the_work_that_an_operation_leaves_behind() -> None:
     with pytest.raises(StopIteration):
         pool.run(operation, ()).send(None)
     assert not finished
-    while node_callbacks:
-        node_callbacks.pop(0)()
+    for _ in range(10):
+        if node_callbacks:
+            node_callbacks.pop(0)()
 
     assert finished == ["read repair"]
+    assert not node_callbacks  # An idle path needs no further visits.
     pool.close()
