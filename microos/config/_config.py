@@ -166,13 +166,14 @@ class Config(Handle):
         Raises:
             RejectedError: If the value contains a secret that this process can't decrypt.
         """
-        documents, name = self._resolver.documents_of(path, namespace), document_name(path)
+        documents = self._resolver.documents_of(path, namespace)
+        name = document_name(path)
         stored = self._state_machine.get(namespace, name)
         return ConfigItem(
-            self._cluster.value_at(path, namespace, documents, secrets),
-            self._state_machine.version_of(namespace, name),
-            0 if stored is None else stored.revision,
-            self._kernel.log.is_stale,
+            value=self._cluster.value_at(path, namespace, documents, secrets),
+            version=self._state_machine.version_of(namespace, name),
+            revision=0 if stored is None else stored.revision,
+            is_stale=self._kernel.log.is_stale,
         )
 
     async def read_latest(
@@ -197,6 +198,7 @@ class Config(Handle):
         require_seconds("timeout", timeout)
         deadline = self._clock.now() + timeout
         await self._kernel.log.barrier(timeout=timeout)
+        # An untrusted client whose token has expired keeps its old documents, which may be stale.
         while self._state_machine.is_withheld:
             await self._clock.sleep_until(min(deadline, self._clock.now() + RENEWAL_POLL_INTERVAL))
             if self._clock.now() >= deadline:
@@ -278,7 +280,8 @@ class Config(Handle):
     async def _check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigErrorDetail, ...]:
         # Validation errors can quote the stored values that the document is merged with.
         self._cluster.require_read(DEFAULT, document_name(name))
-        return (await self._values.check(name, data, timeout))[0]
+        errors, _ = await self._values.check(name, data, timeout)
+        return errors
 
     # Writes to cluster-wide documents.
 
@@ -372,20 +375,20 @@ class Config(Handle):
         """
         name = parse_path(path)[0]
         self._cluster.require_read(namespace, name)
-        return tuple(
-            ConfigVersion(
-                name,
-                item.version,
-                to_unix_time(item.hlc),
-                item.author,
-                item.reason,
-                not item.document,
-                self._cluster.value_at(
-                    path, namespace, [item.document] if item.document else [], secrets
-                ),
+        versions = []
+        for item in reversed(self._state_machine.history(namespace, name)):
+            documents = [item.document] if item.document else []
+            version = ConfigVersion(
+                name=name,
+                version=item.version,
+                time=to_unix_time(item.hlc),
+                author=item.author,
+                reason=item.reason,
+                is_deleted=not item.document,
+                value=self._cluster.value_at(path, namespace, documents, secrets),
             )
-            for item in reversed(self._state_machine.history(namespace, name))
-        )
+            versions.append(version)
+        return tuple(versions)
 
     async def rollback(
         self,
@@ -416,6 +419,7 @@ class Config(Handle):
         self._cluster.require_write(namespace, parse_path(path)[0])
         require_seconds("timeout", timeout)
         deadline = self._clock.now() + timeout
+        # This node may not have applied the requested version yet.
         await self._kernel.log.barrier(timeout=timeout)
         data = self._cluster.earlier_value(path, version, namespace)
         reason = reason or f"rollback to version {version}"
@@ -449,18 +453,18 @@ class Config(Handle):
             reverse: If true, return the oldest records first.
             namespace: The documents' namespace. Defaults to `"default"`.
         """
-        found = (
-            record
-            for record in (
-                self._state_machine.audit if reverse else reversed(self._state_machine.audit)
-            )
-            if record.namespace == namespace
-            and name in ("", record.target)
-            and author in ("", record.actor, record.node, f"{record.actor}@{record.node}")
-            and since <= record.time <= until
-            and self._cluster.may_read(namespace, record.target)
-        )
-        return tuple(islice(found, offset, offset + limit))
+
+        def matches(record: AuditRecord) -> bool:
+            if record.namespace != namespace or name not in ("", record.target):
+                return False
+            if author not in ("", record.actor, record.node, f"{record.actor}@{record.node}"):
+                return False
+            is_in_period = since <= record.time <= until
+            return is_in_period and self._cluster.may_read(namespace, record.target)
+
+        trail = self._state_machine.audit
+        records = iter(trail) if reverse else reversed(trail)
+        return tuple(islice(filter(matches, records), offset, offset + limit))
 
     # Local layers.
 

@@ -103,6 +103,8 @@ class ClusterDocuments:
     ) -> Any:
         """Merge documents, given lowest layer first, and return the value at `path`."""
         plain = self.plain_at(path, namespace, documents, secrets)
+        # Most documents have no tagged values, which a substring search proves cheaply. A secret
+        # could hide one.
         if not any(MARKER in document or may_contain_secrets(document) for document in documents):
             return plain
         return UNTYPED.convert(plain, "document")
@@ -122,7 +124,8 @@ class ClusterDocuments:
         """
         if not documents:
             return None
-        value, has_secrets = None, False
+        value = None
+        has_secrets = False
         for document in documents:
             has_secrets = has_secrets or may_contain_secrets(document)
             value = merge(value, msgspec.msgpack.decode(document))
@@ -169,9 +172,8 @@ class ClusterDocuments:
         )
         timeout = max(0.0, deadline - self._clock.now())
         with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
-            return (
-                await self._kernel.log.execute(ConfigStateMachine, command, timeout=timeout)
-            ).version
+            written = await self._kernel.log.execute(ConfigStateMachine, command, timeout=timeout)
+        return written.version
 
     async def build_command(
         self,
@@ -188,6 +190,8 @@ class ClusterDocuments:
         if data is not None:
             self.protect_secrets(path, data, namespace, is_secret=secret)
             if secret and self._kernel.local.is_untrusted:
+                # This client has no keys, so a member encrypts the value. Validate it here, because
+                # a rejection would be retried on other members until the deadline.
                 decode_plain(data)
                 request = _EncryptRequest(namespace, path, data)
                 data = await self._encryption.query(request, deadline)
@@ -196,12 +200,13 @@ class ClusterDocuments:
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
         require_str("reason", reason)
-        metadata = if_version, _author(self._node_name), self._hlc.tick(self._clock.wall()), reason
+        author = _author(self._node_name)
+        hlc = self._hlc.tick(self._clock.wall())
         if data is None:
-            return DeleteDocument(namespace, name, tuple(fields), *metadata)
-        if fields:
-            return PatchDocument(namespace, name, tuple(fields), data, *metadata)
-        return PutDocument(namespace, name, data, *metadata)
+            return DeleteDocument(namespace, name, tuple(fields), if_version, author, hlc, reason)
+        if not fields:
+            return PutDocument(namespace, name, data, if_version, author, hlc, reason)
+        return PatchDocument(namespace, name, tuple(fields), data, if_version, author, hlc, reason)
 
     def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:
         """Return the encoded value that `path` had in a version, or None if it had none.
@@ -217,11 +222,15 @@ class ClusterDocuments:
                 f"version {version} not found in the history of config document {name!r}; run "
                 "`microos config history` to list the available versions"
             )
-        if not (fields and item.document):
-            return item.document or None
+        if not item.document:
+            return None  # This version is a delete.
+        if not fields:
+            return item.document
         value = self.plain_at(path, namespace, [item.document], "encrypted")
-        parent = self.plain_at(path.rpartition(".")[0], namespace, [item.document], "encrypted")
-        exists = value is not None or (isinstance(parent, dict) and fields[-1] in parent)
+        # A null field must be restored as null, and only its parent tells it from a missing one.
+        parent_path, _, field = path.rpartition(".")
+        parent = self.plain_at(parent_path, namespace, [item.document], "encrypted")
+        exists = value is not None or (isinstance(parent, dict) and field in parent)
         return encode_in_order(value) if exists else None
 
     def protect_secrets(self, path: str, data: bytes, namespace: str, *, is_secret: bool) -> None:
@@ -244,10 +253,12 @@ class ClusterDocuments:
         def stored(path: str) -> Any:
             return self.plain_at(path, namespace, [item.document], "encrypted")
 
-        is_part = bool(fields) and is_encrypted(stored(path.rpartition(".")[0]))
-        if is_part or not (
-            is_secret or preserves_secrets(stored(path), msgspec.msgpack.decode(data))
-        ):
+        parent_path, _, _ = path.rpartition(".")
+        if fields and is_encrypted(stored(parent_path)):
+            is_safe = False  # A secret can only be replaced as a whole.
+        else:
+            is_safe = is_secret or preserves_secrets(stored(path), msgspec.msgpack.decode(data))
+        if not is_safe:
             raise RejectedError(
                 f"the new value of config {path!r} would overwrite all or part of a secret with "
                 "plaintext; update the non-secret fields individually, replace the entire secret "
@@ -284,7 +295,8 @@ class ClusterDocuments:
 
     def _check_client_write(self, command: ConfigCommand) -> None:
         """Reject an untrusted client's change if it would mislead the audit trail or readers."""
-        access, resource = self._access, f"config.write/{command.name}"
+        access = self._access
+        resource = f"config.write/{command.name}"
         if command.name != document_name(command.name):
             raise RejectedError(f"invalid document name {command.name!r}: dots are not allowed")
         node_name = command.author.rpartition("@")[2]
@@ -295,9 +307,11 @@ class ClusterDocuments:
         if skew > CLOCK_SKEW_MAX:
             access.reject(resource, f"the client's clock is off by {skew:.0f} s; synchronize it")
         if isinstance(command, PutDocument):
-            path, data = command.name, command.document
+            path = command.name
+            data = command.document
         elif isinstance(command, PatchDocument):
-            path, data = ".".join((command.name, *command.path)), command.value
+            path = ".".join((command.name, *command.path))
+            data = command.value
         else:
             return
         decode_plain(data)
@@ -306,33 +320,35 @@ class ClusterDocuments:
 
     async def _reencrypt(self) -> None:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
-        keyring, entropy = self._kernel.keyring, self._kernel.runtime.entropy
+        keyring = self._kernel.keyring
+        entropy = self._kernel.runtime.entropy
         assert keyring is not None
         for item in self.state_machine.documents():
             if not may_contain_secrets(item.document):
                 continue
             old = msgspec.msgpack.decode(item.document)
             new = reencrypt_secrets(old, keyring, entropy, *item.key)
-            if new != old:
-                stamp = self._hlc.tick(self._clock.wall())
-                metadata = (
-                    item.version,
-                    _author(self._node_name),
-                    stamp,
-                    "re-encrypt with the new secret",
-                )
-                command = PutDocument(*item.key, encode_in_order(new), *metadata)
-                with suppress(ConflictError):  # A concurrent write has already used the new secret.
-                    await self._kernel.log.execute(ConfigStateMachine, command, timeout=TIMEOUT)
+            if new == old:
+                continue
+            command = PutDocument(
+                item.namespace,
+                item.name,
+                encode_in_order(new),
+                if_version=item.version,
+                author=_author(self._node_name),
+                hlc=self._hlc.tick(self._clock.wall()),
+                reason="re-encrypt with the new secret",
+            )
+            with suppress(ConflictError):  # A concurrent write has already used the new secret.
+                await self._kernel.log.execute(ConfigStateMachine, command, timeout=TIMEOUT)
 
     def _unclaimed(self) -> HandoverBacklog | None:
         """Return a handover backlog if the documents would be lost when the last nodes stop."""
-        kernel, count = self._kernel, self.state_machine.count
-        if (
-            not (count and kernel.log.is_local)
-            or kernel.log.is_durable()
-            or kernel.members.staying()
-        ):
+        log = self._kernel.log
+        count = self.state_machine.count
+        if not count or not log.is_local:
+            return None
+        if log.is_durable() or self._kernel.members.staying():
             return None
         return HandoverBacklog(
             remaining=count, description=f"{count} documents", has_recipient=False

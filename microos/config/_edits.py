@@ -28,12 +28,11 @@ class ConfigEdits:
         """Return the stored representation of `path` in each retained version, oldest first."""
         name = parse_path(path)[0]
         self._cluster.require_read(DEFAULT, name)
-        return {
-            item.version: self._cluster.plain_at(
-                path, DEFAULT, [item.document] if item.document else [], "encrypted"
-            )
-            for item in self._state_machine.history(DEFAULT, name)
-        }
+        values: dict[int, Any] = {}
+        for item in self._state_machine.history(DEFAULT, name):
+            documents = [item.document] if item.document else []
+            values[item.version] = self._cluster.plain_at(path, DEFAULT, documents, "encrypted")
+        return values
 
     async def check_write(
         self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
@@ -45,24 +44,30 @@ class ConfigEdits:
         """
         data = encode_value(path, value)
         self._cluster.require_write(DEFAULT, parse_path(path)[0])
+        deadline = self._clock.now() + timeout
         command = await self._cluster.build_command(
-            path, data, DEFAULT, if_version, "", secret, self._clock.now() + timeout
+            path, data, DEFAULT, if_version, reason="", secret=secret, deadline=deadline
         )
         current = self._state_machine.get(DEFAULT, command.name)
         proposed = self._state_machine.preview(command)
         assert proposed is not None
+        # Half of the time is left for validating the current document as well.
         errors, missing = await self._values.check(command.name, proposed, timeout / 2)
         if not errors:
             return (), missing
         document = current.document if current else encode_value(path, {})
         existing, _ = await self._values.check(command.name, document, timeout / 2)
-        changed = [command.name.partition("@")[0], *path.split(".")[1:]]
+        caused = [error for error in errors if error not in existing or _overlaps(error, path)]
+        return tuple(caused), missing
 
-        def overlaps(error: ConfigErrorDetail) -> bool:
-            fields = error.path.partition("[")[0].split(".")
-            return all(a == b for a, b in zip(fields, changed, strict=False))
 
-        return tuple(error for error in errors if error not in existing or overlaps(error)), missing
+def _overlaps(error: ConfigErrorDetail, path: str) -> bool:
+    """Return whether an error is about the field at `path`, or one above or below it."""
+    name, *fields = path.split(".")
+    changed = [name.partition("@")[0], *fields]
+    invalid = error.path.partition("[")[0].split(".")
+    depth = min(len(changed), len(invalid))
+    return changed[:depth] == invalid[:depth]
 
 
 def encode_value(path: str, value: Any) -> bytes:

@@ -82,23 +82,23 @@ class LocalSource:
 
     def replace(self, documents: Mapping[str, bytes], now: float) -> list[str]:
         """Replace the documents, and return the names of those that changed."""
-        before, self.documents = self.documents, documents
-        self.error, self._read_at = "", now
+        before = self.documents
+        self.documents = documents
+        self.error = ""
+        self._read_at = now
         if before is documents:
             return []
-        return [n for n in sorted({*before, *documents}) if before.get(n) != documents.get(n)]
+        names = sorted({*before, *documents})
+        return [name for name in names if before.get(name) != documents.get(name)]
 
     def describe(self, now: float) -> ConfigSource:
         age = None if self._read_at is None else round(now - self._read_at, 3)
-        state: Literal["ok", "loading", "failed"] = "loading" if age is None else "ok"
-        return ConfigSource(
-            self.layer,
-            self.name,
-            "failed" if self.error else state,
-            len(self.documents),
-            age,
-            self.error,
-        )
+        state: Literal["ok", "loading", "failed"] = "ok"
+        if self.error:
+            state = "failed"
+        elif age is None:
+            state = "loading"
+        return ConfigSource(self.layer, self.name, state, len(self.documents), age, self.error)
 
 
 def merge(lower: Any, upper: Any) -> Any:
@@ -127,29 +127,46 @@ def apply_changes(stored: Any, before: Any, after: Any) -> Any:
     therefore keep their stored form, even if the conversion drops them, fills in defaults or
     normalizes their values.
     """
-    if not (is_map(before) and is_map(after) and (is_map(stored) or stored is None)):
+    if stored is None:
+        stored = {}
+    if not (is_map(stored) and is_map(before) and is_map(after)):
         return after
-    if [key for key in before if key in after] != [key for key in after if key in before]:
-        return after  # The keys were reordered, so replace the whole dict.
-    changed = {k: v for k, v in (stored or {}).items() if k in after or k not in before}
+    if _is_reordered(before, after):
+        return after  # The new order can only be stored by replacing the whole map.
+    removed = before.keys() - after.keys()
+    result = {key: value for key, value in stored.items() if key not in removed}
     for key, value in after.items():
-        is_assigned = key in before.get(UNSET, ()) and key not in after.get(UNSET, ())
-        if key != UNSET and (is_assigned or key not in before or repr(before[key]) != repr(value)):
-            changed[key] = apply_changes(changed.get(key), before.get(key), value)
-            mark_as_set(changed, key)
-    return changed
+        if key != UNSET and _has_changed(key, before, after):
+            result[key] = apply_changes(result.get(key), before.get(key), value)
+            mark_as_set(result, key)
+    return result
 
 
-def encode_documents(found: Any) -> dict[str, bytes]:
+def _is_reordered(before: dict[str, Any], after: dict[str, Any]) -> bool:
+    """Return whether the keys that two maps share are in a different order."""
+    return [key for key in before if key in after] != [key for key in after if key in before]
+
+
+def _has_changed(key: str, before: dict[str, Any], after: dict[str, Any]) -> bool:
+    """Return whether a field of `after` is new, has another value, or is no longer a default."""
+    if key not in before:
+        return True
+    if key in before.get(UNSET, ()) and key not in after.get(UNSET, ()):
+        return True
+    # Unlike `==`, `repr` tells 1 from 1.0 and True, and finds NaN equal to itself.
+    return repr(before[key]) != repr(after[key])
+
+
+def encode_documents(source: Any) -> dict[str, bytes]:
     """Validate and encode a map of documents.
 
     Raises:
-        ValueError: If `found` is not a map of valid documents.
+        ValueError: If `source` is not a map of valid documents.
     """
     try:
-        plain = msgspec.to_builtins(found, builtin_types=(bytes,), str_keys=True)
+        plain = msgspec.to_builtins(source, builtin_types=(bytes,), str_keys=True)
         if not isinstance(plain, dict):
-            raise ValueError(f"expected a mapping of config documents, got {type(found).__name__}")
+            raise ValueError(f"expected a mapping of config documents, got {type(source).__name__}")
         for name, value in plain.items():
             if not name or "." in name:
                 raise ValueError(

@@ -108,12 +108,13 @@ class ConfigResolver:
 
         Return None if that document doesn't apply to this node.
         """
-        base, at, scope = name.partition("@")
-        if at + scope not in self._suffixes:
+        base, _, _ = name.partition("@")
+        own_suffix = name.removeprefix(base)
+        if own_suffix not in self._suffixes:
             return None
         documents = _documents_named(self._below, base)
         for suffix in self._suffixes:
-            if suffix == at + scope:
+            if suffix == own_suffix:
                 documents.append(document)
             elif item := self._state_machine.get(DEFAULT, base + suffix):
                 documents.append(item.document)
@@ -121,11 +122,11 @@ class ConfigResolver:
 
     def names(self, namespace: str) -> list[str]:
         """Return the sorted names of the documents in all layers."""
-        known = set(self._state_machine.names(namespace))
+        names = set(self._state_machine.names(namespace))
         if namespace == DEFAULT:
             for source in (*self._below, *self._above):
-                known.update(source.documents)
-        return sorted(known)
+                names.update(source.documents)
+        return sorted(names)
 
     def layers(self, name: str) -> list[tuple[ConfigSource, list[bytes]]]:
         """Return the status of each layer with its documents for `name`, lowest layer first."""
@@ -134,33 +135,31 @@ class ConfigResolver:
         if self._kernel.log.is_stale:
             problem = self._kernel.readiness.reason() or "this node is catching up with the cluster"
         cluster = ConfigSource(
-            "cluster",
-            "",
-            "stale" if problem else "ok",
-            len(self._state_machine.names(DEFAULT)),
-            None if problem else 0.0,
-            problem,
+            layer="cluster",
+            name="",
+            state="stale" if problem else "ok",
+            documents=len(self._state_machine.names(DEFAULT)),
+            age=None if problem else 0.0,
+            error=problem,
         )
-        return [
-            *((source.describe(now), _documents_named([source], name)) for source in self._below),
-            (cluster, self._in_cluster(DEFAULT, name)),
-            *((source.describe(now), _documents_named([source], name)) for source in self._above),
-        ]
+        below = [(source.describe(now), _documents_named([source], name)) for source in self._below]
+        above = [(source.describe(now), _documents_named([source], name)) for source in self._above]
+        return [*below, (cluster, self._in_cluster(DEFAULT, name)), *above]
 
     def _in_above(self, name: str, environment: LocalSource | None) -> list[bytes]:
-        sources = (
-            environment if environment and s.layer == "environment" else s for s in self._above
-        )
+        sources = self._above
+        if environment is not None:
+            sources = [environment if each.layer == "environment" else each for each in sources]
         return _documents_named(sources, name)
 
     def _in_cluster(self, namespace: str, name: str) -> list[bytes]:
         """Return the cluster's document, followed by the scoped documents that apply here."""
-        found = []
+        documents = []
         for suffix in self._suffixes:
             item = self._state_machine.get(namespace, name + suffix)
             if item is not None:
-                found.append(item.document)
-        return found
+                documents.append(item.document)
+        return documents
 
     # Overrides.
 
@@ -198,7 +197,8 @@ class ConfigResolver:
         from microos.config._sources import FileReader, UrlReader, describe_error
 
         for name in settings.files:
-            source, reader = LocalSource("file", name), FileReader(name)
+            source = LocalSource("file", name)
+            reader = FileReader(name)
             self._below.append(source)
             # Read synchronously, so that the values are available as soon as the node is open.
             try:
@@ -284,7 +284,8 @@ class ConfigResolver:
             self._watches.notify(f"{namespace}/{base}")
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
-        waiting, bound = self._watches.waiting, len(self._watches) * limits.WATCH_QUEUE
+        waiting = self._watches.waiting
+        bound = len(self._watches) * limits.WATCH_QUEUE
         return (QueueStatistics("config.watches", waiting, bound, "latest", 0),)
 
 

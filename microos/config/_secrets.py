@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
@@ -98,40 +99,47 @@ def secret_reader(
     Args:
         plaintexts: On an untrusted client, the result of `decrypt_secrets` on a member.
     """
+    if secrets == "masked":
+        return lambda secret, location: MASK
+    if secrets == "encrypted":
+        return lambda secret, location: secret
+    if plaintexts is not None:
+        return partial(_look_up_secret, plaintexts)
+    return partial(_decrypt_secret, keyring, namespace)
 
-    def read_secret(value: Any, location: Sequence[str]) -> Any:
-        if secrets == "masked":
-            return MASK
-        if secrets == "encrypted":
-            return value
+
+def _look_up_secret(plaintexts: Mapping[bytes, bytes], secret: Any, location: Sequence[str]) -> Any:
+    if secret[FIELD] not in plaintexts:
         path = ".".join(location)
-        if plaintexts is not None:
-            if value[FIELD] not in plaintexts:
-                raise RejectedError(
-                    f"config {path!r} cannot be decrypted by the cluster, because it was copied "
-                    "from another path, altered, or encrypted with a retired key; set it again"
-                )
-            return msgspec.msgpack.decode(plaintexts[value[FIELD]])
-        if keyring is None:
-            raise RejectedError(
-                f"config {path!r} cannot be decrypted because no cluster secret is configured; "
-                "set the MICROOS_SECRET environment variable"
-            )
-        try:
-            return msgspec.msgpack.decode(_decrypt(value, keyring, _context(namespace, location)))
-        except DecryptionError as error:
-            if error.reason == "forged":
-                raise RejectedError(
-                    f"config {path!r} cannot be decrypted because it was copied from another path, "
-                    "altered, or encrypted by another cluster; set the value again"
-                ) from error
-            raise RejectedError(
-                f"config {path!r} was encrypted with a cluster secret that is not configured on "
-                "this node; add the previous secret to the MICROOS_SECRET environment variable "
-                "or set the value again"
-            ) from error
+        raise RejectedError(
+            f"config {path!r} cannot be decrypted by the cluster, because it was copied "
+            "from another path, altered, or encrypted with a retired key; set it again"
+        )
+    return msgspec.msgpack.decode(plaintexts[secret[FIELD]])
 
-    return read_secret
+
+def _decrypt_secret(
+    keyring: Keyring | None, namespace: str, secret: Any, location: Sequence[str]
+) -> Any:
+    path = ".".join(location)
+    if keyring is None:
+        raise RejectedError(
+            f"config {path!r} cannot be decrypted because no cluster secret is configured; "
+            "set the MICROOS_SECRET environment variable"
+        )
+    try:
+        return msgspec.msgpack.decode(_decrypt(secret, keyring, _context(namespace, location)))
+    except DecryptionError as error:
+        if error.reason == "forged":
+            raise RejectedError(
+                f"config {path!r} cannot be decrypted because it was copied from another path, "
+                "altered, or encrypted by another cluster; set the value again"
+            ) from error
+        raise RejectedError(
+            f"config {path!r} was encrypted with a cluster secret that is not configured on "
+            "this node; add the previous secret to the MICROOS_SECRET environment variable "
+            "or set the value again"
+        ) from error
 
 
 def may_contain_secrets(document: bytes) -> bool:
@@ -155,9 +163,11 @@ def preserves_secrets(old: Any, new: Any) -> bool:
 
 def resolve(document: Any, path: str, read_secret: SecretReader) -> Any:
     """Return the value at `path`, with the given function applied to each secret in it."""
-    value, location = document, path.split(".")
+    location = path.split(".")
+    value = document
     for depth, field in enumerate(location[1:], 1):
         if is_encrypted(value):
+            # The path leads into a secret, and can only continue if that is decrypted.
             value = read_secret(value, location[:depth])
             if value == MASK or is_encrypted(value):
                 return value

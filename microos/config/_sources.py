@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import time
 import tomllib
+from http import HTTPStatus
+from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -44,8 +46,10 @@ class FileReader:
         seen = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
         if seen != self._seen:
             with self._path.open("rb") as file:
+                # The extra byte lets `parse` notice a file that is too large.
                 data = file.read(limits.CONFIG_SOURCE_MAX + 1)
-            self._seen, self._last_error = seen, ""
+            self._seen = seen
+            self._last_error = ""
             try:
                 self._documents = parse(self._path.suffix, data)
             except ValueError as error:
@@ -72,24 +76,42 @@ class UrlReader:
         request = request_for(self._url, self._validators)
         try:
             with build_opener(_LimitedRedirectHandler).open(request, timeout=TIMEOUT) as response:
-                data = b""
-                while chunk := response.read1(64 * limits.KIB):
-                    data += chunk
-                    if len(data) > limits.CONFIG_SOURCE_MAX:
-                        break
-                    if time.monotonic() > deadline:
-                        raise TimeoutError(f"the request timed out after {TIMEOUT:g} s")
-                suffix = ".toml" if "toml" in response.headers.get_content_type() else ""
-                self._documents = parse(suffix or Path(urlsplit(self._url).path).suffix, data)
-                headers = (("If-None-Match", "ETag"), ("If-Modified-Since", "Last-Modified"))
-                self._validators = {
-                    ask: value for ask, name in headers if (value := response.headers[name])
-                }
+                data = _read_body(response, deadline)
+                self._documents = parse(self._format_of(response), data)
+                # Only remember a version that could be parsed, so that a bad one keeps failing.
+                self._validators = _validators_of(response)
         except HTTPError as error:
             error.close()
-            if error.code != 304:
+            if error.code != HTTPStatus.NOT_MODIFIED:
                 raise
         return self._documents
+
+    def _format_of(self, response: HTTPResponse) -> str:
+        if "toml" in response.headers.get_content_type():
+            return ".toml"
+        return Path(urlsplit(self._url).path).suffix
+
+
+def _read_body(response: HTTPResponse, deadline: float) -> bytes:
+    """Read a body, but stop once it is so large that `parse` will reject it."""
+    data = b""
+    while chunk := response.read1(64 * limits.KIB):
+        data += chunk
+        if len(data) > limits.CONFIG_SOURCE_MAX:
+            break
+        # The socket's timeout applies to each read, so a trickle would never trigger it.
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the request timed out after {TIMEOUT:g} s")
+    return data
+
+
+def _validators_of(response: HTTPResponse) -> dict[str, str]:
+    """Return the headers that make the next request conditional on a change."""
+    validators = {
+        "If-None-Match": response.headers["ETag"],
+        "If-Modified-Since": response.headers["Last-Modified"],
+    }
+    return {header: value for header, value in validators.items() if value}
 
 
 def parse(suffix: str, data: bytes) -> Documents:

@@ -102,27 +102,30 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         key = (command.namespace, command.name)
         current = self.get(*key)
         before = self._latest(key)
-        version, revision = before.version, before.revision
-        _check_version(command, current, version)
+        _check_version(command, current, before.version)
         document = _document_after(command, current)
-        if isinstance(command, DeleteDocument) and document == (current and current.document):
-            return DocumentWritten(version, revision)  # Nothing to delete.
-        self._check_capacity(key, current, document)
-        version = Version(version + 1)
-        revision = Revision(pack_position(stamp.epoch, stamp.index))
-        author, hlc, reason = command.author, command.hlc, command.reason
-        self._store(StoredDocument(*key, document or b"", version, revision, author, hlc, reason))
+        current_document = None if current is None else current.document
+        if isinstance(command, DeleteDocument) and document == current_document:
+            return DocumentWritten(before.version, before.revision)  # Nothing to delete.
+        self._check_capacity(command.name, current, document)
+
+        # Nothing can fail from here on, so a rejected command leaves no trace.
+        item = StoredDocument(
+            namespace=command.namespace,
+            name=command.name,
+            document=document or b"",
+            version=Version(before.version + 1),  # It continues from a tombstone too.
+            revision=Revision(pack_position(stamp.epoch, stamp.index)),
+            author=command.author,
+            hlc=command.hlc,
+            reason=command.reason,
+        )
+        self._store(item)
         if before.version:
             self._add_to_history(before)
-        account, _, node = author.rpartition("@")
-        action = "delete config" if document is None else "set config"
-        self.audit.append(
-            AuditRecord(
-                to_unix_time(hlc), account, node, action, key[1], reason, revision, key[0], version
-            )
-        )
-        events.append(DocumentChanged(*key, version, revision, document, author))
-        return DocumentWritten(version, revision)
+        self.audit.append(_audit_record(item))
+        events.append(DocumentChanged(*key, item.version, item.revision, document, item.author))
+        return DocumentWritten(item.version, item.revision)
 
     # Only `_forget` and `_store` modify the document tables.
 
@@ -171,26 +174,26 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             del self._earlier_of[key]
 
     def _check_capacity(
-        self, key: _Key, current: StoredDocument | None, document: bytes | None
+        self, name: str, current: StoredDocument | None, document: bytes | None
     ) -> None:
         """Reject a change that would exceed a limit. Deleting or shrinking is always allowed."""
         if document is None:
             return
         if len(document) > limits.DOCUMENT_MAX:
             raise LimitError(
-                f"config document {key[1]!r} would be {len(document)} bytes, which exceeds the "
+                f"config document {name!r} would be {len(document)} bytes, which exceeds the "
                 f"limit of {limits.DOCUMENT_MAX} bytes; split it into smaller documents"
             )
         if current is None and len(self._documents) >= limits.DOCUMENTS_MAX:
             raise LimitError(
-                f"config document {key[1]!r} cannot be created: the limit of "
+                f"config document {name!r} cannot be created: the limit of "
                 f"{limits.DOCUMENTS_MAX} documents has been reached; delete unused documents first",
                 reason="count",
             )
         grown = len(document) - (0 if current is None else len(current.document))
         if grown > 0 and self._bytes + grown > limits.DOCUMENTS_BYTES_MAX:
             raise LimitError(
-                f"config document {key[1]!r} cannot be written: the total size of all documents "
+                f"config document {name!r} cannot be written: the total size of all documents "
                 f"would exceed the limit of {limits.DOCUMENTS_BYTES_MAX} bytes; delete unused "
                 "documents first",
                 reason="quota",
@@ -222,8 +225,8 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         """Return a document's retained versions, oldest first."""
         key = (namespace, name)
         earlier = (self._earlier[revision] for revision in self._earlier_of.get(key, ()))
-        known = self._latest(key)
-        return (*earlier, known) if known.version else tuple(earlier)
+        latest = self._latest(key)
+        return (*earlier, latest) if latest.version else tuple(earlier)
 
     def names(self, namespace: str) -> tuple[str, ...]:
         """Return the sorted names of the documents in a namespace."""
@@ -254,31 +257,45 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         def may_see(namespace: str, name: str) -> bool:
             return access.may_see("config.read", document_resource(namespace, name))
 
-        documents = [
-            item if may_see(*item.key) else msgspec.structs.replace(item, author="", reason="")
-            for item in (*self._documents.values(), *self._deleted.values())
-            if may_see(*item.key) or is_built_in(*item.key)
-        ]
-        documents.sort(key=lambda item: item.revision)
+        documents = []
+        for item in self._latest_versions():
+            if may_see(*item.key):
+                documents.append(item)
+            elif is_built_in(*item.key):
+                # Every node needs the contents, but not who changed them or why.
+                documents.append(msgspec.structs.replace(item, author="", reason=""))
         earlier = [item for item in self._earlier.values() if may_see(*item.key)]
         plaintexts: dict[bytes, bytes] = {}
         for item in (*documents, *earlier):
             if may_see(*item.key):
                 plaintexts |= self.decrypt_secrets(*item.key, item.document)
-        records = (each for each in reversed(self.audit) if may_see(each.namespace, each.target))
-        audit = AuditTrail(limits.CLIENT_AUDIT_RECORDS)
-        for record in reversed(list(islice(records, limits.CLIENT_AUDIT_RECORDS))):
-            audit.append(record)
-        secrets = tuple(plaintexts.items())
-        return _ConfigState(tuple(documents), audit.snapshot(), tuple(earlier), secrets)
+        return _ConfigState(
+            documents=tuple(documents),
+            audit=self._visible_audit(may_see),
+            earlier=tuple(earlier),
+            plaintexts=tuple(plaintexts.items()),
+        )
+
+    def _visible_audit(self, may_see: Callable[[str, str], bool]) -> AuditSnapshot:
+        """Return a trail of the latest records about the documents that a client may read."""
+        visible = (each for each in reversed(self.audit) if may_see(each.namespace, each.target))
+        newest_first = list(islice(visible, limits.CLIENT_AUDIT_RECORDS))
+        trail = AuditTrail(limits.CLIENT_AUDIT_RECORDS)
+        for record in reversed(newest_first):
+            trail.append(record)
+        return trail.snapshot()
 
     # Snapshots and invariants.
 
     def dump(self) -> _ConfigState:
-        documents = [*self._documents.values(), *self._deleted.values()]
+        documents = tuple(self._latest_versions())
+        return _ConfigState(documents, self.audit.snapshot(), tuple(self._earlier.values()))
+
+    def _latest_versions(self) -> list[StoredDocument]:
+        """Return the documents and the tombstones, in the order in which they were written."""
         # Each Raft log entry modifies at most one document, so revisions are unique.
-        documents.sort(key=lambda item: item.revision)
-        return _ConfigState(tuple(documents), self.audit.snapshot(), tuple(self._earlier.values()))
+        items = [*self._documents.values(), *self._deleted.values()]
+        return sorted(items, key=lambda item: item.revision)
 
     def load(self, state: _ConfigState) -> None:
         self.is_withheld = state.is_withheld
@@ -293,11 +310,15 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             loaded._add_to_history(item)
         # A thread that has just fetched a document from the previous projection still needs its
         # secrets.
-        previous, self._latest_plaintexts = self._latest_plaintexts, dict(state.plaintexts)
+        previous = self._latest_plaintexts
+        self._latest_plaintexts = dict(state.plaintexts)
         self.plaintexts = previous | self._latest_plaintexts
-        self._documents, self._deleted = loaded._documents, loaded._deleted
-        self._earlier, self._earlier_of = loaded._earlier, loaded._earlier_of
-        self._bytes, self._earlier_bytes = loaded._bytes, loaded._earlier_bytes
+        self._documents = loaded._documents
+        self._deleted = loaded._deleted
+        self._earlier = loaded._earlier
+        self._earlier_of = loaded._earlier_of
+        self._bytes = loaded._bytes
+        self._earlier_bytes = loaded._earlier_bytes
         self.audit = loaded.audit
 
     def check(self) -> None:
@@ -307,24 +328,44 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             assert key not in self._deleted
             assert item.document == _canonical(item.document)
         assert self._bytes == sum(len(item.document) for item in self._documents.values())
-        assert len(self._documents) <= limits.DOCUMENTS_MAX >= len(self._deleted)
+        assert len(self._documents) <= limits.DOCUMENTS_MAX
+        assert len(self._deleted) <= limits.DOCUMENTS_MAX
         assert self._bytes <= limits.DOCUMENTS_BYTES_MAX
         assert len(self._earlier) <= limits.AUDIT_RECORDS_MAX
         assert self._earlier_bytes == sum(len(e.document) for e in self._earlier.values())
         assert self._earlier_bytes <= limits.HISTORY_BYTES_MAX
-        assert sorted(r for rs in self._earlier_of.values() for r in rs) == sorted(self._earlier)
-        assert all(len(rs) < limits.HISTORY_VERSIONS for rs in self._earlier_of.values())
+        indexed: list[Revision] = []
+        for revisions in self._earlier_of.values():
+            assert len(revisions) < limits.HISTORY_VERSIONS
+            indexed += revisions
+        assert sorted(indexed) == sorted(self._earlier)
         self.audit.check()
+
+
+def _audit_record(item: StoredDocument) -> AuditRecord:
+    account, _, node = item.author.rpartition("@")
+    return AuditRecord(
+        time=to_unix_time(item.hlc),
+        actor=account,
+        node=node,
+        action="set config" if item.document else "delete config",
+        target=item.name,
+        details=item.reason,
+        revision=item.revision,
+        namespace=item.namespace,
+        version=item.version,
+    )
 
 
 def _validate(command: ConfigCommand) -> None:
     """Reject a command that is invalid regardless of the state."""
     path = () if isinstance(command, PutDocument) else command.path
-    if not command.name or not all(path) or (isinstance(command, PatchDocument) and not path):
+    lacks_field = isinstance(command, PatchDocument) and not path
+    if not command.name or not all(path) or lacks_field:
         raise RejectedError(
             "config: path must start with a document name and must not contain empty segments"
         )
-    if sum(len(part) + 1 for part in (command.name, *path)) - 1 > limits.CONFIG_PATH_LENGTH:
+    if len(".".join((command.name, *path))) > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
             f"config: path exceeds the maximum length of {limits.CONFIG_PATH_LENGTH} characters"
         )
@@ -346,7 +387,8 @@ def _check_version(
     expected = command.if_version
     if expected is None or expected == version or (expected == 0 and current is None):
         return
-    state = "" if current is not None or not version else " (deleted)"
+    is_deleted = current is None and version > 0
+    state = " (deleted)" if is_deleted else ""
     raise ConflictError(
         f"config document {command.name!r} is at version {version}{state}, not {expected}; reload "
         "the document and retry"
@@ -369,7 +411,8 @@ def _document_after(command: ConfigCommand, current: StoredDocument | None) -> b
 def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any) -> bytes:
     """Return a document with one field set. `path` starts with the document's name."""
     root = None if current is None else _decode_value(current.document)
-    root = {} if root is None else root
+    if root is None:  # The document is missing, or is null.
+        root = {}
     parent = root
     for depth, field in enumerate(path[1:], 1):
         if not isinstance(parent, dict) or is_tag(parent):
@@ -384,6 +427,7 @@ def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any
         elif parent.get(field) is None:
             parent[field] = {}
         parent = parent[field]
+    # The value was valid by itself, but may be nested too deeply at this path.
     return _canonical(encode_in_order(root))
 
 

@@ -39,6 +39,7 @@ def convert_to_declared(path: str, plain: Any, codec: Codec[T]) -> T:
         return codec.convert(plain, "document")
     except InvalidValueError as error:
         located = InvalidValueError(error.problem, path + error.path[1:])
+    # Try again with strings accepted as numbers and booleans, but report the first error.
     try:
         return codec.convert(plain, "document", strict=False)
     except InvalidValueError:
@@ -48,27 +49,40 @@ def convert_to_declared(path: str, plain: Any, codec: Codec[T]) -> T:
 def _convert_durations(plain: Any, shape: Shape) -> Any:
     """Return a copy with strings such as `1m30s` parsed wherever the type expects a duration."""
     if isinstance(plain, dict):
-        return {
-            key: _convert_durations(item, _lookup_field(shape, key)[1])
-            for key, item in plain.items()
-        }
+        converted = {}
+        for key, item in plain.items():
+            _, field_shape = _lookup_field(shape, key)
+            converted[key] = _convert_durations(item, field_shape)
+        return converted
     if isinstance(plain, list):
-        items = union_of(part for member in members_of(shape) for part in member.parts)
-        return [_convert_durations(item, items) for item in plain]
-    if isinstance(plain, str) and (seconds := duration_seconds(plain)) is not None:
-        classes = {member.cls for member in members_of(shape)}
-        if timedelta in classes and str not in classes and seconds < timedelta.max.total_seconds():
-            return timedelta(seconds=seconds)
+        item_shape = union_of(part for member in members_of(shape) for part in member.parts)
+        return [_convert_durations(item, item_shape) for item in plain]
+    if isinstance(plain, str):
+        return _parse_duration(plain, shape)
     return plain
+
+
+def _parse_duration(text: str, shape: Shape) -> timedelta | str:
+    """Return a string as a duration if it is one, and if the type takes that but no string."""
+    seconds = duration_seconds(text)
+    if seconds is None:
+        return text
+    classes = {member.cls for member in members_of(shape)}
+    if timedelta in classes and str not in classes and seconds < timedelta.max.total_seconds():
+        return timedelta(seconds=seconds)
+    return text
 
 
 def _lookup_field(shape: Shape, name: str) -> tuple[str, Shape]:
     """Return a field's key and shape. `name` may be lowercased, as in an environment variable."""
     for member in members_of(shape):
         if member.kind == "dict":
-            return name, member.parts[1]
-        fields: Iterable[RecordField] = [member.fields[name]] if name in member.fields else ()
-        for field in fields or member.fields.values():
+            _, value_shape = member.parts
+            return name, value_shape
+        candidates: Iterable[RecordField] = member.fields.values()
+        if name in member.fields:  # An exact match takes precedence.
+            candidates = [member.fields[name]]
+        for field in candidates:
             if name in (field.key, field.key.lower(), field.name):
                 return field.key, field.shape
     return name, ANY
@@ -85,9 +99,11 @@ def parse_assignments(
     """
     for assignment in assignments:
         path, _, text = assignment.partition("=")
-        names, declared = path.split("."), ANY
+        names = path.split(".")
+        declared = ANY
         if names[: len(root)] == list(root):
             declared = shape
+            # Descend into the type, restoring each field's declared spelling on the way.
             for index in range(len(root), len(names)):
                 names[index], declared = _lookup_field(declared, names[index])
         yield ".".join(names), _parse_value(text, declared)
@@ -96,23 +112,30 @@ def parse_assignments(
 def _parse_value(text: str, shape: Shape) -> Any:
     """Parse an environment variable's value as JSON, unless the declared type takes a string."""
     members = members_of(shape)
-    if [member.cls for member in members] == [bool] and text.lower() in _BOOLEANS:
+    is_boolean = [member.cls for member in members] == [bool]
+    if is_boolean and text.lower() in _BOOLEANS:
         return _BOOLEANS[text.lower()]
     try:
         value = msgspec.json.decode(text.encode("utf-8", "surrogateescape"))
     except DECODE_ERRORS:
         return text
-    accepts_string = [_accepts_string(member) for member in members]
-    if value is None:
-        return None if shape.is_nullable or not all(accepts_string) else text
-    if all(accepts_string):
+    if value is None and shape.is_nullable:
+        return None
+    if all(map(_accepts_string, members)):
         return text
+    if isinstance(value, int | float) and _must_stay_string(value, text, members):
+        return text
+    return value
+
+
+def _must_stay_string(number: float, text: str, members: Iterable[Shape]) -> bool:
+    """Return whether a value that looks like a number would be damaged by treating it as one."""
+    if isinstance(number, int) and not -(1 << 63) <= number < 1 << 64:
+        return True  # MessagePack can't store it.
     # Unless the declared type requires a number, values such as "1.10" and "1234e56" must remain
     # strings, because they wouldn't survive a round trip through a numeric type.
-    is_open = any(accepts_string) or any(member.kind == "any" for member in members)
-    is_respelled = isinstance(value, int | float) and msgspec.json.encode(value) != text.encode()
-    is_too_large = isinstance(value, int) and not -(1 << 63) <= value < 1 << 64
-    return text if is_too_large or (is_open and is_respelled) else value
+    may_be_string = any(_accepts_string(member) or member.kind == "any" for member in members)
+    return may_be_string and msgspec.json.encode(number) != text.encode()
 
 
 def _accepts_string(shape: Shape) -> bool:

@@ -86,7 +86,9 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
     _namespace: str
 
     async def read(self, deadline: float) -> _ValueSnapshot:
-        cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
+        cluster = self._resolver.cluster
+        path = self._path
+        namespace = self._namespace
         await self._kernel.log.barrier(timeout=self._time_left(deadline))
         # Read only the cluster layer, so that node-local values don't leak into the write.
         document = cluster.state_machine.get(namespace, document_name(path))
@@ -173,9 +175,10 @@ class ConfigValue(Handle, Generic[T]):
         except RejectedError as error:
             if plain is None or not self._valid:
                 raise
-            reason, before = str(error.__cause__), self._last_error
+            reason = str(error.__cause__)
+            is_new = reason != self._last_error
             self._last_error = reason
-            if reason != before:
+            if is_new:
                 log_event(
                     self._kernel.runtime.observe,
                     "warning",
@@ -184,7 +187,8 @@ class ConfigValue(Handle, Generic[T]):
                     reason=reason,
                 )
             return self._typed(msgspec.msgpack.decode(self._valid))
-        self._valid, self._last_error = encode_in_order(plain), ""
+        self._valid = encode_in_order(plain)
+        self._last_error = ""
         return value
 
     @property
@@ -211,9 +215,9 @@ class ConfigValue(Handle, Generic[T]):
         Raises:
             TypeError: If the value is not of the declared type.
         """
-        path, data = self._path, self._encoded(value)
+        data = self._encoded(value)
         return await in_node(
-            self._cluster.write(path, data, self._namespace, timeout, if_version=if_version)
+            self._cluster.write(self._path, data, self._namespace, timeout, if_version=if_version)
         )
 
     @in_caller
@@ -260,7 +264,7 @@ class ConfigValue(Handle, Generic[T]):
                     f"config {self._path!r} is not a valid {type_name(self._of)}: {error}; update "
                     "the value to match the declared type"
                 ) from error
-            with suppress(InvalidValueError):
+            with suppress(InvalidValueError):  # No value is set, so try the type's defaults.
                 return convert_to_declared(self._path, {}, self._codec)
             raise RejectedError(
                 f"config {self._path!r} is not set, and {type_name(self._of)} cannot be "
@@ -357,8 +361,9 @@ class DeclaredValues:
         """Create the endpoint at which a member runs `check` for an untrusted client."""
 
         def authorize(proposal: _Proposal) -> None:
-            self._kernel.access.require("config.read", document_resource(DEFAULT, proposal[0]))
-            decode_plain(proposal[1])
+            name, data, _ = proposal
+            self._kernel.access.require("config.read", document_resource(DEFAULT, name))
+            decode_plain(data)
 
         timeout = Annotated[float, msgspec.Meta(ge=0, le=CHECK_TIMEOUT_MAX)]
         return MemberQuery(
@@ -385,7 +390,8 @@ class DeclaredValues:
         self, node_id: NodeId, name: str, data: bytes, deadline: float
     ) -> list[ConfigErrorDetail]:
         """Have one node validate a document, unless it is a client that may not read it."""
-        kernel, plaintexts = self._kernel, {}
+        kernel = self._kernel
+        plaintexts: dict[bytes, bytes] = {}
         if is_untrusted(node_id):
             with on_behalf_of(await kernel.gateway.identify(node_id, deadline)):
                 if not kernel.access.may_see("config.read", document_resource(DEFAULT, name)):
@@ -396,30 +402,35 @@ class DeclaredValues:
         return _decode_errors(reply.body)
 
     async def _serve_validation(self, call: IncomingCall) -> bytes:
+        """Return the errors that a proposed document would cause in this process's handles."""
         name, document, plaintexts = _decode_check(call.body)
-        found = []
-        for declared in tuple(self._declared):
-            if document_name(declared._path) != name.partition("@")[0]:
+        base_name, _, _ = name.partition("@")
+        errors: list[ConfigErrorDetail] = []
+        for declared in tuple(self._declared):  # A copy, because other threads may add handles.
+            if document_name(declared._path) != base_name:
                 continue
             documents = self._resolver.documents_with(name, document, declared._environment)
-            if documents is not None:
-                plain = self._resolver.cluster.plain_at(
-                    declared._path, DEFAULT, documents, "decrypted", dict(plaintexts)
-                )
-                error = await self._executor(partial(declared._validation_error, plain))
-                found += [error] if error else []
-        return encode(found)
+            if documents is None:
+                continue  # The document is scoped to other nodes.
+            plain = self._resolver.cluster.plain_at(
+                declared._path, DEFAULT, documents, "decrypted", dict(plaintexts)
+            )
+            error = await self._executor(partial(declared._validation_error, plain))
+            if error is not None:
+                errors.append(error)
+        return encode(errors)
 
 
 async def update_unchecked(
     handle: ConfigValue[T], change: Callable[[T], T], timeout: float, run: Executor = run_inline
 ) -> T:
     """Like `ConfigValue.update`, but without authorization, for microos's own changes."""
-    results: list[T] = []
+    results: list[T] = []  # One per attempt. The last one is the value that was committed.
 
     def apply_change(before: _ValueSnapshot) -> _ValueSnapshot:
         stored = msgspec.msgpack.decode(before.data)
         value = handle._typed(stored)
+        # Encode the old value first, because `change` may modify it in place.
         old = msgspec.msgpack.decode(handle._encoded(value))
         results.append(change(value))
         new = msgspec.msgpack.decode(handle._encoded(results[-1]))

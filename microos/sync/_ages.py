@@ -37,8 +37,10 @@ class LeaseAges:
 
     def usage(self) -> list[LockUsage]:
         """Return the age of every lease that this node knows, without authorizing the caller."""
-        clock, offset = self._kernel.runtime.clock, self._log_time_offset
-        log_time, group = None, self._kernel.log.group
+        clock = self._kernel.runtime.clock
+        offset = self._log_time_offset
+        group = self._kernel.log.group
+        log_time = None
         if offset is not None and group is not None:
             # The last grant may have been applied late, for example after a partition.
             self._log_time_offset = max(offset, group.state_machines.time / 1e6 - clock.now())

@@ -65,6 +65,19 @@ BoundLeaderTask = tuple[LeaderTask, Callable[..., Awaitable[Any]]]
 """A leader task, paired with a wrapper that runs its function in the appropriate thread."""
 
 
+class _Term(msgspec.Struct):
+    """How one campaign, and the run that followed it, went."""
+
+    started_at: float
+    """When this node was elected or, if it wasn't, when it began to campaign."""
+    was_elected: bool = False
+    was_cut_off: bool = False
+    """Whether it ended because of an outage, rather than because of the function."""
+    reason: str = "the function returned"
+    traceback: str = ""
+    """The traceback of the exception that ended it, unless that was a `MicroosError`."""
+
+
 class LeaderTasks:
     """Runs the elections for this node's leader tasks, and starts each task when elected."""
 
@@ -89,44 +102,20 @@ class LeaderTasks:
             lease._must_stop = True
 
     async def _campaign(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
+        """Run a task whenever this node wins its election, until the node stops."""
         if self._access.is_token_pending:
             await self._access.authority.wait_for_token(math.inf)
         restarts = 0
         while True:
             if task.wait_until_able is not None:
                 await task.wait_until_able()
-            started_at, reason, trace = self._clock.now(), "the function returned", ""
             activity = Activity()
-            was_elected = False
-            was_cut_off = False
-            try:
-                # The activity encloses the election, so that even a lost lease isn't released
-                # before the function has exited.
-                with activity:
-                    async with self._sync.leader(task.election) as lease:
-                        started_at = self._clock.now()
-                        was_elected = True
-                        await self._lead(task, run, lease, activity)
-            except Exception as error:
-                cause = unwrap_group(error)
-                reason = f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH]
-                if was_elected:
-                    was_cut_off = isinstance(cause, LeaseLostError) and cause.reason == "expired"
-                else:
-                    was_cut_off = isinstance(cause, UnavailableError)
-                if isinstance(cause, UnauthorizedError) and not was_elected:
-                    log_event(
-                        self._observe,
-                        "error",
-                        "sync.election_denied",
-                        task=task.election,
-                        reason=str(cause),
-                    )
-                if not isinstance(cause, MicroosError):
-                    trace = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
-            if self._stopping.is_reached and not trace:
+            term = await self._serve_term(task, run, activity)
+            # A crash of the function is logged even during shutdown.
+            if self._stopping.is_reached and not term.traceback:
                 return
-            if was_cut_off or self._clock.now() - started_at >= RESTART_BACKOFF.maximum:
+            has_run_long = self._clock.now() - term.started_at >= RESTART_BACKOFF.maximum
+            if term.was_cut_off or has_run_long:
                 restarts = 0
             delay = RESTART_BACKOFF.delay(restarts)
             log_event(
@@ -134,14 +123,49 @@ class LeaderTasks:
                 "warning",
                 "sync.leader_task_ended",
                 task=task.election,
-                reason=reason,
+                reason=term.reason,
                 delay=delay,
-                traceback=trace,
+                traceback=term.traceback,
             )
             await self._clock.sleep_until(self._clock.now() + delay)
             # After the lease is lost, the previous invocation may still be running in its thread.
             await activity.wait_ended()
             restarts += 1
+
+    async def _serve_term(
+        self, task: LeaderTask, run: Callable[..., Awaitable[Any]], activity: Activity
+    ) -> _Term:
+        """Wait to be elected, run the function once, and resign."""
+        term = _Term(started_at=self._clock.now())
+        try:
+            # The activity encloses the election, so that even a lost lease isn't released before
+            # the function has exited.
+            with activity:
+                async with self._sync.leader(task.election) as lease:
+                    term.started_at = self._clock.now()
+                    term.was_elected = True
+                    await self._lead(task, run, lease, activity)
+        except Exception as error:
+            self._record_failure(task, term, error)
+        return term
+
+    def _record_failure(self, task: LeaderTask, term: _Term, error: Exception) -> None:
+        cause = unwrap_group(error)
+        term.reason = f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH]
+        if not isinstance(cause, MicroosError):
+            term.traceback = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
+        elif term.was_elected:
+            term.was_cut_off = isinstance(cause, LeaseLostError) and cause.reason == "expired"
+        elif isinstance(cause, UnavailableError):
+            term.was_cut_off = True
+        elif isinstance(cause, UnauthorizedError):
+            log_event(
+                self._observe,
+                "error",
+                "sync.election_denied",
+                task=task.election,
+                reason=str(cause),
+            )
 
     async def _lead(
         self, task: LeaderTask, run: Callable[..., Awaitable[Any]], lease: Lease, activity: Activity
@@ -152,7 +176,11 @@ class LeaderTasks:
         self._leases[lease] = None
         try:
             with self._stopping.cancels():
-                await (run(lease) if task.takes_lease else run())
+                if task.takes_lease:
+                    await run(lease)
+                else:
+                    await run()
+            # Cancellation doesn't stop a thread, and resigning now would let two nodes run at once.
             await activity.wait_ended()
         finally:
             del self._leases[lease]

@@ -128,7 +128,10 @@ class Lease(Handle):
         """
         if self._released:
             return "released"
-        return self._loss_reason() or ("stopping" if self._must_stop else "")
+        reason = self._loss_reason()
+        if not reason and self._must_stop:
+            return "stopping"
+        return reason
 
     def _loss_reason(self) -> str:
         return "revoked" if self._revoked else self._session.peek_lost()
@@ -431,29 +434,30 @@ class Sync(Handle):
 
     def _on_event(self, event: object) -> None:
         self._ages.observe(event)
-        if (
-            isinstance(event, LockGranted | LockFreed | LockLost)
-            and event.token
-            and event.namespace == LEADERS
-        ):
-            self._watches.notify(event.name)
-        match event:
-            case LockGranted() if lock := self._locks.get((event.session, event.owner)):
+        if isinstance(event, LockGranted | LockFreed | LockLost):
+            # An event without a token is about a mere candidate, so the leader is the same.
+            if event.namespace == LEADERS and event.token:
+                self._watches.notify(event.name)
+            lock = self._locks.get((event.session, event.owner))
+            if lock is None:
+                return  # The owner is on another node, or has left its block.
+            if isinstance(event, LockGranted):
                 lock._on_granted(event.token)
-            case LockLost() if lock := self._locks.get((event.session, event.owner)):
+            elif isinstance(event, LockLost):
                 lock._on_revoked()
-            case StateMachineRestored():
-                for lock in list(self._locks.values()):
-                    lock._refresh(self._table)
-                for name in self._restored_elections():
-                    self._watches.notify(name)
+        elif isinstance(event, StateMachineRestored):
+            for lock in list(self._locks.values()):
+                lock._refresh(self._table)
+            for name in self._restored_elections():
+                self._watches.notify(name)
 
     def _restored_elections(self) -> list[str]:
         """Return the watched elections whose leader may have changed with the restored state."""
         if not self._kernel.local.is_untrusted:
             return list(self._watches)
         # An untrusted client restores a projection whenever any lock in it changes.
-        before, self._leaders = self._leaders, self._table.leaders()
+        before = self._leaders
+        self._leaders = self._table.leaders()
         return [name for name in self._watches if before.get(name) != self._leaders.get(name)]
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
@@ -542,6 +546,7 @@ class Lock(Handle):
             ):
                 lease = await self._acquire()
         self._lease = lease
+        # The scope stays open until `__aexit__`, so that losing the lease cancels the block.
         self._scope.__enter__()
         self._stop_watching = lease._session.on_lost(self._scope.cancel)
         self._kernel.shutdown.leases.hold(self, self._label, lease._session)
@@ -564,10 +569,14 @@ class Lock(Handle):
         if not lost:
             await self._release(self._lease, kind, error, traceback)
             return
+        # The cluster may still have the session. A detached holder's code may still be running,
+        # however, so its lock has to expire.
         if not (self._is_revoked or self._is_detached):
             release = partial(self._release_lost, self._lease, current_activity.get())
             self._kernel.tasks.spawn(release)
-        if self._scope.__exit__(kind, error, traceback) or error is None:
+        was_cancelled_by_loss = self._scope.__exit__(kind, error, traceback)
+        # Report the loss, unless that would replace an exception of the block's own.
+        if was_cancelled_by_loss or error is None:
             self._lease.check()
 
     # State machine events for this lock owner.
@@ -618,9 +627,11 @@ class Lock(Handle):
         )
 
     async def _queue_up(self, phase: ShutdownPhase) -> Lease:
+        """Acquire the lock, rejoining the queue whenever this owner is dropped from it."""
         started = self._clock.now()
+        deadline = started + self._wait
         # Even with wait=0, allow enough time for a round trip to the Raft leader.
-        request_deadline = started + (self._wait if self._wait > 0 else self._sync._settings.wait)
+        request_deadline = deadline if self._wait > 0 else started + self._sync._settings.wait
         while True:
             session = self._session = await self._kernel.log.session(
                 self._ttl,
@@ -628,17 +639,17 @@ class Lock(Handle):
                 is_detached=self._is_detached,
             )
             try:
-                return await self._acquire_in(
-                    session, phase, request_deadline, started + self._wait
-                )
+                return await self._acquire_in(session, phase, request_deadline, deadline)
             except MicroosError:
                 is_dropped = session.lost or self._is_revoked
-                if not is_dropped or self._clock.now() >= started + self._wait:
+                if not is_dropped or self._clock.now() >= deadline:
                     raise
                 # The session expired, for example during a network partition, or the lock was
                 # force-released before this task could use it, so rejoin the wait queue.
                 if self._is_revoked:
-                    self._is_revoked, self._owner = False, next(self._sync._owners)
+                    # The state machine remembers the old owner number as revoked.
+                    self._owner = next(self._sync._owners)
+                    self._is_revoked = False
 
     async def _acquire_in(
         self, session: NodeSession, phase: ShutdownPhase, request_deadline: float, deadline: float
@@ -653,6 +664,7 @@ class Lock(Handle):
         """
         self._token = None
         self._sync._locks[session.id, self._owner] = self
+        # `_changed` is replaced for each wait, so the callback has to look it up late.
         stop_watching = session.on_lost(lambda: self._changed.set())
         try:
             await self._submit_acquire(session, request_deadline)
@@ -664,36 +676,38 @@ class Lock(Handle):
         except BaseException:
             self._unregister(session)
             if self._is_submitted:
-                # Leave the wait queue, or release the lock if it was granted in the meantime.
-                cancel = CancelAcquire(self._namespace, self._name, self._owner)
-                self._start_release(session, cancel)
-                if not self._is_confirmed and session.in_flight:
-                    last = session.last_sequence
-                    self._kernel.tasks.spawn(partial(self._cancel_again, session, cancel, last))
+                self._withdraw(session)
             raise
         finally:
             stop_watching()
         return Lease(self._name, self._label, self._token, session)
 
+    def _withdraw(self, session: NodeSession) -> None:
+        """Leave the wait queue, or release the lock if it was granted in the meantime."""
+        cancel = CancelAcquire(self._namespace, self._name, self._owner)
+        self._start_release(session, cancel)
+        if not self._is_confirmed and session.in_flight:
+            last = session.last_sequence
+            self._kernel.tasks.spawn(partial(self._cancel_again, session, cancel, last))
+
     async def _submit_acquire(self, session: NodeSession, deadline: float) -> None:
         """Request the lock, and return once it is granted or this owner is queued."""
-        time = int(self._clock.wall() * 1e6)
-        waits, node = self._wait > 0, self._sync._node
         client_id = self._kernel.node_id if self._kernel.local.is_untrusted else ""
         host, pid = self._holder
         command = AcquireLock(
-            self._namespace,
-            self._name,
-            self._owner,
-            waits,
-            self._limit,
-            node,
-            time,
-            client_id,
-            host[: limits.LABEL_LENGTH],
-            pid,
-            self._warn_after,
+            namespace=self._namespace,
+            name=self._name,
+            owner=self._owner,
+            wait=self._wait > 0,
+            limit=self._limit,
+            node=self._sync._node,
+            time=int(self._clock.wall() * 1e6),
+            client_id=client_id,
+            host=host[: limits.LABEL_LENGTH],
+            pid=pid,
+            warn_after=self._warn_after,
         )
+        # Set the flags first, because the command may commit even if this task is cancelled.
         self._is_submitted = True
         self._is_confirmed = False
         try:
@@ -731,6 +745,7 @@ class Lock(Handle):
             if self._clock.now() >= deadline:
                 return
             if scope.cancelled_caught:
+                # Nothing has happened for a whole TTL, so check that the log still arrives.
                 with self._clock.timeout_at(deadline):
                     await self._kernel.log.barrier(timeout=session.ttl)
 
@@ -789,6 +804,7 @@ class Lock(Handle):
                 raise
         finally:
             if not is_released:
+                # The wait was cancelled, timed out, or found no quorum.
                 self._start_release(lease._session, command)
             self._kernel.shutdown.leases.settle(lease)
         if lease._revoked:  # The block ended before this node had applied a forced release.
@@ -858,7 +874,7 @@ class Lock(Handle):
                     at_leader=retries > 0 or not self._kernel.log.has_leader,
                 )
                 # A retry also finds the lock gone if an earlier attempt was committed.
-                return result == LockReleased(False) and not retries
+                return result == LockReleased(freed=False) and not retries
             await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
             retries += 1
         self._kernel.tasks.spawn(partial(self._give_back, session, command))

@@ -19,27 +19,28 @@ def lock_metrics(usage: Iterable[LockUsage]) -> list[MetricFamily]:
     Elections and locks that are meant to be held forever are left out, so that an alert on the age
     needs no list of exceptions.
     """
-    oldest = {
-        lock_resource(each.owner.namespace, each.owner.name): each
-        for each in sorted(usage, key=lambda each: each.age)
-        if each.warn_after < math.inf
-    }
-    locks = nlargest(
-        SERIES_MAX, oldest.items(), key=lambda item: (item[1].owner.waiters > 0, item[1].age)
-    )
+    oldest: dict[str, LockUsage] = {}
+    for lease in sorted(usage, key=lambda each: each.age):
+        if lease.warn_after < math.inf:  # An older lease of the same lock replaces a younger one.
+            oldest[lock_resource(lease.owner.namespace, lease.owner.name)] = lease
+
+    def priority(name: str) -> tuple[bool, float]:
+        return oldest[name].owner.waiters > 0, oldest[name].age
+
+    names = nlargest(SERIES_MAX, oldest, key=priority)
     return [
         MetricFamily(
             "microos_lock_held_seconds",
             "gauge",
             "Time for which the oldest holder has held a lock.",
             ("lock",),
-            [Sample((name,), each.age) for name, each in locks],
+            [Sample((name,), oldest[name].age) for name in names],
         ),
         MetricFamily(
             "microos_lock_waiters",
             "gauge",
             "Tasks that are queued for a lock.",
             ("lock",),
-            [Sample((name,), each.owner.waiters) for name, each in locks],
+            [Sample((name,), oldest[name].owner.waiters) for name in names],
         ),
     ]

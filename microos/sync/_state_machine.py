@@ -178,8 +178,10 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     def _acquire(
         self, session: SessionId, body: AcquireLock, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        key, claimant = (body.namespace, body.name), (session, body.owner)
+        key = (body.namespace, body.name)
+        claimant = (session, body.owner)
         lock = self._locks.get(key) or _LockState()
+        # A repeated request only reports where its owner stands.
         if claimant in lock.owners:
             return LockAcquired(FencingToken(lock.owners[claimant].number))
         if claimant in lock.waiters:
@@ -191,6 +193,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 reason="count",
             )
         limit = min(body.limit, limits.LOCK_OWNERS_MAX)
+        # Nobody overtakes a waiter, so that readers can't starve a writer.
         has_room = not lock.waiters and len(lock.owners) < min(limit, _limit(lock))
         if not has_room and not body.wait:
             return LockBusy()
@@ -199,18 +202,19 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                 f"lock {body.name!r} has reached the limit of {limits.LOCK_WAITERS_MAX} waiters; "
                 "try again later"
             )
-        clock = body.time - stamp.time
+        # Every request joins the queue, even if it is granted immediately below.
         lock.waiters[claimant] = _LockClaim(
-            *claimant,
-            stamp.index,
-            limit,
-            body.node,
-            clock,
-            body.client_id,
-            stamp.time,
-            body.host,
-            body.pid,
-            body.warn_after,
+            session=session,
+            owner=body.owner,
+            number=stamp.index,
+            limit=limit,
+            node=body.node,
+            clock=body.time - stamp.time,
+            client_id=body.client_id,
+            time=stamp.time,
+            host=body.host,
+            pid=body.pid,
+            warn_after=body.warn_after,
         )
         self._locks[key] = lock
         self._index_claim(key, claimant)
@@ -222,39 +226,42 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     def _release(
         self, session: SessionId, body: ReleaseLock, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        key, claimant = (body.namespace, body.name), (session, body.owner)
+        key = (body.namespace, body.name)
+        claimant = (session, body.owner)
         lock = self._locks.get(key)
         if (
             lock is None
             or claimant not in lock.owners
             or lock.owners[claimant].number != body.token
         ):
-            return LockReleased(False)
+            return LockReleased(freed=False)
         self._free(key, claimant, stamp, events)
-        return LockReleased(True)
+        return LockReleased(freed=True)
 
     def _cancel(
         self, session: SessionId, body: CancelAcquire, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        key, claimant = (body.namespace, body.name), (session, body.owner)
+        key = (body.namespace, body.name)
+        claimant = (session, body.owner)
         lock = self._locks.get(key)
         if lock is None:
-            return AcquireCancelled(False)
+            return AcquireCancelled(freed=False)
         if claimant in lock.owners:
             self._free(key, claimant, stamp, events)
-            return AcquireCancelled(True)
+            return AcquireCancelled(freed=True)
         if claimant in lock.waiters:
             del lock.waiters[claimant]
             lock.gave_up += 1
             self._unindex_claim(key, claimant)
             self._grant(key, stamp, events)  # The next waiters may be able to share the lock.
-        return AcquireCancelled(False)
+        return AcquireCancelled(freed=False)
 
     def _force_release(
         self, body: ForceRelease, stamp: CommandStamp, events: list[object]
     ) -> Result:
         key = (body.namespace, body.name)
         lock = self._locks.get(key) or _LockState()
+        # Matching on the token ensures that the command never hits a later owner.
         owner = next((each for each in lock.owners.values() if each.number == body.token), None)
         if owner is None:
             state = "has a different holder" if lock.owners else "is free"
@@ -268,18 +275,21 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         self._revoked[claimant] = owner.client_id
         if len(self._revoked) > limits.FORCED_RELEASES:
             del self._revoked[next(iter(self._revoked))]
-        held = f"held by {owner.node} (process {owner.pid} on {owner.host}), token {body.token}"
-        self.audit.append(
-            body.audit_context.record(
-                pack_position(stamp.epoch, stamp.index),
-                "force-release election" if body.namespace == LEADERS else "force-release lock",
-                lock_resource(*key),
-                f"{held}: {body.reason}" if body.reason else held,
-            )
-        )
+        self._audit_forced_release(body, owner, stamp)
         events.append(LockLost(*key, *claimant, body.token, owner.node))
         self._remove_owner(key, claimant, stamp, events)
-        return LockReleased(True)
+        return LockReleased(freed=True)
+
+    def _audit_forced_release(
+        self, body: ForceRelease, owner: _LockClaim, stamp: CommandStamp
+    ) -> None:
+        action = "force-release election" if body.namespace == LEADERS else "force-release lock"
+        details = f"held by {owner.node} (process {owner.pid} on {owner.host}), token {body.token}"
+        if body.reason:
+            details += f": {body.reason}"
+        position = pack_position(stamp.epoch, stamp.index)
+        resource = lock_resource(body.namespace, body.name)
+        self.audit.append(body.audit_context.record(position, action, resource, details))
 
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
@@ -292,7 +302,8 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         changed: dict[_Key, None] = {}
         for session in sessions:
             for key, number in sorted(self._claims_by_session.pop(session, {})):
-                lock, claimant = self._locks[key], (session, number)
+                lock = self._locks[key]
+                claimant = (session, number)
                 owner = lock.owners.pop(claimant, None)
                 if owner is None:
                     del lock.waiters[claimant]
@@ -302,6 +313,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
                     lost = LockLost(*key, session, number, FencingToken(owner.number), owner.node)
                 events.append(lost)
                 changed[key] = None
+        # Grant only now, or a lock could go to a session that ends in the same entry.
         for key in changed:
             self._grant(key, stamp, events)
         return tuple(events)
@@ -337,7 +349,8 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             del lock.waiters[claimant]
             token = self._next_token(stamp)
             lock.owners[claimant] = msgspec.structs.replace(waiter, number=token, time=stamp.time)
-            lock.gave_up, self.granted_at = 0, stamp.time
+            lock.gave_up = 0
+            self.granted_at = stamp.time
             events.append(LockGranted(*key, *claimant, token, waiter.limit))
         if not lock.owners:
             del self._locks[key]
@@ -350,13 +363,15 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         return self._last_token
 
     def _index_claim(self, key: _Key, claimant: _Owner) -> None:
-        self._claims_by_session.setdefault(claimant[0], {})[key, claimant[1]] = None
+        session, owner = claimant
+        self._claims_by_session.setdefault(session, {})[key, owner] = None
 
     def _unindex_claim(self, key: _Key, claimant: _Owner) -> None:
-        claims = self._claims_by_session[claimant[0]]
-        del claims[key, claimant[1]]
+        session, owner = claimant
+        claims = self._claims_by_session[session]
+        del claims[key, owner]
         if not claims:
-            del self._claims_by_session[claimant[0]]
+            del self._claims_by_session[session]
 
     # Local reads of this node's applied state.
 
@@ -373,8 +388,10 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     ) -> FencingToken | None:
         """Return an owner's fencing token, or None if it doesn't hold the lock."""
         lock = self._locks.get((namespace, name))
-        found = None if lock is None else lock.owners.get((session, owner))
-        return None if found is None else FencingToken(found.number)
+        if lock is None:
+            return None
+        claim = lock.owners.get((session, owner))
+        return None if claim is None else FencingToken(claim.number)
 
     def owners(self) -> tuple[LockOwner, ...]:
         """Return the owners of all locks, sorted by namespace and name. Cost: O(n log n)."""
@@ -401,14 +418,15 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             log_time: The current Raft log time in microseconds. If it is unknown, the ages are
                 computed from `unix_time` and are subject to clock skew.
         """
-        found = []
+        usage = []
         for key, lock in self._locks.items():
+            namespace, _ = key
             for owner in lock.owners.values():
                 age = unix_time - owner.since if log_time is None else (log_time - owner.time) / 1e6
-                warn_after = math.inf if key[0] == LEADERS else owner.warn_after
+                warn_after = math.inf if namespace == LEADERS else owner.warn_after
                 info = _owner_info(key, lock, owner)
-                found.append(LockUsage(info, max(0.0, age), warn_after, lock.gave_up))
-        return found
+                usage.append(LockUsage(info, max(0.0, age), warn_after, lock.gave_up))
+        return usage
 
     def leaders(self) -> dict[str, int]:
         """Return the fencing token of each election's leader. Cost: O(locks)."""
@@ -422,41 +440,32 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     # Untrusted clients.
 
     def authorize(self, command: Command, access: Authorizer) -> None:
-        if isinstance(command, ForceRelease):
-            require_force_release(access, command.namespace, command.name)
-            client, context = actor.get(), command.audit_context
-            assert client is not None
-            access.require_own_name("unlock", context.node)
-            if context.by not in (access.actor(), client.source):
-                access.reject("unlock", "its audit record names another author")
-        if not isinstance(command, AcquireLock):
-            return  # A client may always give up the claims of its own session.
-        name = lock_resource(command.namespace, command.name)
-        access.require("lock.write", name)
-        resource, service = f"lock.write/{name}", name.rpartition(".")[0]
-        access.require_own_name(resource, command.node)
-        if command.client_id != current_client():
-            access.reject(resource, "it is attributed to another node")
-        if command.namespace == LEADERS and service and not access.runs(service):
-            access.reject(
-                resource,
-                f"elections named SERVICE.TASK are reserved for their service, and the client's "
-                f"join token doesn't allow the service {service!r}",
-            )
+        match command:
+            case AcquireLock():
+                _authorize_acquire(command, access)
+            case ForceRelease():
+                _authorize_force_release(command, access)
+            case ReleaseLock() | CancelAcquire():
+                pass  # A client may always give up the claims of its own session.
 
     def projection(self, access: Authorizer) -> _LockTableSnapshot:
         """Return the locks that a client may read, and its own leases on the others."""
-        client_id, locks = current_client(), []
+        client_id = current_client()
+        locks: list[_LockSnapshot] = []
         for key, lock in self._locks.items():
-            owners = tuple(lock.owners.values())
             if access.may_see("lock.read", lock_resource(*key)):
-                locks.append(
-                    _LockSnapshot(*key, owners, tuple(lock.waiters.values()), lock.gave_up)
-                )
-            elif own := tuple(owner for owner in owners if owner.client_id == client_id):
-                locks.append(_LockSnapshot(*key, own, ()))
+                locks.append(_snapshot_of(key, lock))
+                continue
+            leases = tuple(owner for owner in lock.owners.values() if owner.client_id == client_id)
+            if leases:
+                locks.append(_LockSnapshot(*key, leases, waiters=()))
+        # The real `_last_token` would change the projection with every grant of any lock.
         last_token = max((owner.number for lock in locks for owner in lock.owners), default=0)
-        revoked = tuple(each for each in self._revoked.items() if each[1] == client_id)
+        revoked = tuple(
+            (owner, holder_id)
+            for owner, holder_id in self._revoked.items()
+            if holder_id == client_id
+        )
         may_audit = bool(self._revoked) and access.has_scope("audit", ADMIN_READ)
         audit = self.audit.tail(PROJECTION_AUDIT_RECORDS) if may_audit else None
         return _LockTableSnapshot(FencingToken(last_token), tuple(locks), revoked, audit)
@@ -469,12 +478,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     # Snapshots and invariants.
 
     def dump(self) -> _LockTableSnapshot:
-        locks = (
-            _LockSnapshot(
-                *key, tuple(lock.owners.values()), tuple(lock.waiters.values()), lock.gave_up
-            )
-            for key, lock in self._locks.items()
-        )
+        locks = [_snapshot_of(key, lock) for key, lock in self._locks.items()]
         revoked = tuple(self._revoked.items())
         return _LockTableSnapshot(self._last_token, tuple(locks), revoked, self.audit.snapshot())
 
@@ -509,8 +513,8 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
             if lock.waiters:  # A waiter may only be queued if an owner limit has been reached.
                 first = next(iter(lock.waiters.values()))
                 assert len(lock.owners) >= min(first.limit, _limit(lock))
-            for claimant in (*lock.owners, *lock.waiters):
-                assert (key, claimant[1]) in self._claims_by_session[claimant[0]]
+            for session, number in (*lock.owners, *lock.waiters):
+                assert (key, number) in self._claims_by_session[session]
                 claim_count += 1
             tokens += [owner.number for owner in lock.owners.values()]
         assert len(set(tokens)) == len(tokens)
@@ -518,6 +522,38 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         assert claim_count == sum(len(claims) for claims in self._claims_by_session.values())
         assert all(self._claims_by_session.values())
         assert len(self._revoked) <= limits.FORCED_RELEASES
+
+
+def _authorize_acquire(command: AcquireLock, access: Authorizer) -> None:
+    name = lock_resource(command.namespace, command.name)
+    access.require("lock.write", name)
+    resource = f"lock.write/{name}"
+    access.require_own_name(resource, command.node)
+    if command.client_id != current_client():
+        access.reject(resource, "it is attributed to another node")
+    service, _, _ = name.rpartition(".")
+    if command.namespace == LEADERS and service and not access.runs(service):
+        access.reject(
+            resource,
+            f"elections named SERVICE.TASK are reserved for their service, and the client's "
+            f"join token doesn't allow the service {service!r}",
+        )
+
+
+def _authorize_force_release(command: ForceRelease, access: Authorizer) -> None:
+    require_force_release(access, command.namespace, command.name)
+    client = actor.get()
+    assert client is not None
+    # The client writes its own audit record, so it must not be able to blame somebody else.
+    access.require_own_name("unlock", command.audit_context.node)
+    if command.audit_context.by not in (access.actor(), client.source):
+        access.reject("unlock", "its audit record names another author")
+
+
+def _snapshot_of(key: _Key, lock: _LockState) -> _LockSnapshot:
+    owners = tuple(lock.owners.values())
+    waiters = tuple(lock.waiters.values())
+    return _LockSnapshot(*key, owners, waiters, lock.gave_up)
 
 
 def require_force_release(access: Authorizer, namespace: str, name: str) -> None:

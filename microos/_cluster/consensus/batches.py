@@ -60,21 +60,24 @@ GRACE = 0.01
 
 def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -> Iterator[list[T]]:
     """Split `items` into batches whose records fit into one command."""
-    part: list[T] = []
-    count = size = 0
+    batch: list[T] = []
+    batch_records = 0
+    batch_bytes = 0
     for item in items:
         records = records_of(item)
-        added = sum(map(len, records))
-        count += len(records)
-        size += added
-        if part and (count > limits.EVENT_BATCH_SIZE or size > limits.EVENT_BATCH_BYTES):
-            yield part
-            part = []
-            count = len(records)
-            size = added
-        part.append(item)
-    if part:
-        yield part
+        item_bytes = sum(map(len, records))
+        batch_records += len(records)
+        batch_bytes += item_bytes
+        is_over = batch_records > limits.EVENT_BATCH_SIZE or batch_bytes > limits.EVENT_BATCH_BYTES
+        if batch and is_over:
+            # An item is never split, so this one starts the next batch.
+            yield batch
+            batch = []
+            batch_records = len(records)
+            batch_bytes = item_bytes
+        batch.append(item)
+    if batch:
+        yield batch
 
 
 class _BatchedRequest(msgspec.Struct, Generic[T, R], eq=False):
@@ -137,6 +140,7 @@ class BatchWriter(Generic[T, R]):
             self._requests[request] = None
             is_thread = front_end is not None and front_end.is_blocking
             if is_thread and len(self._requests) == 1:
+                # A lone thread has nobody to share a command with, so it needs no queue.
                 await target.commit([request])
             else:
                 await kernel.paths.run(self._submit_on, target, request, needs_loop=True)
@@ -158,8 +162,10 @@ class BatchWriter(Generic[T, R]):
         queue = self._queues.get(key)
         if queue is not None:
             await queue.wait(request)
-            self._timeouts += request.has_timed_out
+            if request.has_timed_out:
+                self._timeouts += 1
             return
+        # This request is the first. It opens a queue, in which later ones wait for it.
         on_idle = partial(self._queues.pop, key)
         queue = self._queues[key] = _RequestQueue(scheduler, target, self._linger, on_idle)
         try:
@@ -169,8 +175,10 @@ class BatchWriter(Generic[T, R]):
             if is_alone:
                 await target.commit([request])
             else:
+                # Join the burst, but await the outcome only once the queue has been started.
                 done = queue.wait(request, is_first=True)
         finally:
+            # Even if this caller is cancelled, those behind it must be served.
             queue.start()
         if not is_alone:
             await done
@@ -191,6 +199,7 @@ class _BatchTarget(msgspec.Struct, Generic[T, R]):
     async def commit(self, requests: list[_BatchedRequest[T, R]]) -> None:
         """Commit requests that fit into one command, and set their outcomes."""
         items = [request.items for request in requests]
+        # The command lasts as long as its most patient request. The queue expires the others.
         timeout = max([request.deadline for request in requests]) - self.now()
         try:
             with on_behalf_of(self.sender):
@@ -265,11 +274,13 @@ class _RequestQueue(Generic[T, R]):
         context.run(self._scheduler.spawn, self._run, self._close)
 
     async def _run(self) -> None:
+        """Commit the waiting requests, one batch at a time, until there are none left."""
         scheduler = self._scheduler
         while self._waiting:
             started = scheduler.now()
             batch = next(in_batches(self._waiting, lambda request: request.encoded))
             self._sent = {request: self._waiting.pop(request) for request in batch}
+            # The scope has no deadline. It only lets `_remove` cancel the command.
             with scheduler.timeout_at(inf) as self._sending:
                 await self._target.commit(batch)
             self._sending = None
@@ -281,6 +292,8 @@ class _RequestQueue(Generic[T, R]):
                 # Yield, so that the callers' follow-up requests can join the next batch.
                 await scheduler.checkpoint()
                 await scheduler.checkpoint()
+            # Lingering helps if requests trickle in independently. If most callers came straight
+            # back, or the next batch is already full, it would only slow them down.
             follow_ups = len(self._waiting) - backlog
             is_trickle = follow_ups < len(batch) / 2 and 0 < backlog < limits.EVENT_BATCH_SIZE
             if self._linger and is_trickle:
@@ -313,6 +326,7 @@ class _RequestQueue(Generic[T, R]):
                 )
 
     def _fail(self, request: _BatchedRequest[T, R], if_unsent: MicroosError) -> None:
+        """Wake a request's caller with `if_unsent`, or with an uncertain outcome if it was sent."""
         waiter = self._waiting.get(request)
         if waiter is not None:
             request.outcome = if_unsent

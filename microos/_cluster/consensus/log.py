@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import trio
 
@@ -44,6 +44,14 @@ GIVE_BACK_RETRY_DELAY = 0.5
 """Seconds between attempts to release a lost lease."""
 
 
+class _VolatileMajority(NamedTuple):
+    """A result of `ReplicatedLog.volatile_majority`, and the objects that it was computed from."""
+
+    members: object
+    configuration: Configuration | None
+    names: list[str]
+
+
 class ReplicatedLog:
     """Commits commands, confirms reads and opens sessions through the current group.
 
@@ -74,8 +82,8 @@ class ReplicatedLog:
             "microos_commit_duration_seconds",
             "Time to commit a config, lock or ring change to the Raft log.",
         )
-        self._volatile: tuple[object, object, list[str]] = None, None, []
-        """The cached inputs and result of `volatile_majority`."""
+        self._volatile = _VolatileMajority(members=None, configuration=None, names=[])
+        """A cache that is replaced as a whole, because other threads read it."""
         self.is_closed = False
 
     @property
@@ -186,6 +194,7 @@ class ReplicatedLog:
         sessions = group.sessions
         if session is None:
             ttl = self._local.settings.sync.command_ttl
+            # `peek` is thread-safe, which saves a trip to the node's thread for most commands.
             session = sessions.peek(ttl) or await in_node(sessions.get(ttl, deadline))
         # Clients and observers have no local Raft log, and may be unable to reach the leader
         # directly.
@@ -259,8 +268,8 @@ class ReplicatedLog:
         await self.barrier(timeout=timeout)  # This node may not have seen the latest sessions.
         sessions = (await self.wait_joined(deadline)).sessions
         if sessions.left_by(boots):
-            own = await sessions.get(self._local.settings.sync.command_ttl, deadline)
-            await sessions.close_left_by(boots, own, deadline)
+            own_session = await sessions.get(self._local.settings.sync.command_ttl, deadline)
+            await sessions.close_left_by(boots, own_session, deadline)
 
     async def barrier(self, *, timeout: float) -> None:
         """Wait until this node has applied everything committed before the call (read index).
@@ -289,6 +298,7 @@ class ReplicatedLog:
         group = await self.wait_joined(deadline)
         if not isinstance(group, ClientGroup):
             await group.barrier(deadline)
+        # A node that became an observer during the wait has discarded the members-only state.
         if isinstance(group, ClientGroup) or group is not self.group:
             raise NoQuorumError("no replica of the Raft log is available")
 
@@ -412,20 +422,29 @@ class ReplicatedLog:
         With such a configuration, a committed entry can be lost if all nodes stop. The list is
         empty if the voters with disks can form a quorum on their own.
         """
-        members, configuration = self._members.all(), self.configuration
-        if self._volatile[0] is not members or self._volatile[1] is not configuration:
-            views, names = self._members.adverts.group(), names_of(members)
-            voters = configuration.voters
-            lacking = [names.get(v, v) for v in voters if v in views and views[v].durable is False]
-            is_in_every_quorum = 2 * len(lacking) >= len(voters)
-            self._volatile = members, configuration, lacking if is_in_every_quorum else []
-        return self._volatile[2]
+        members = self._members.all()
+        configuration = self.configuration
+        cached = self._volatile
+        if cached.members is members and cached.configuration is configuration:
+            return cached.names
+        health = self._members.adverts.group()
+        names = names_of(members)
+        diskless = [
+            names.get(node_id, node_id)
+            for node_id in configuration.voters
+            if node_id in health and health[node_id].durable is False
+        ]
+        is_in_every_quorum = 2 * len(diskless) >= len(configuration.voters)
+        if not is_in_every_quorum:
+            diskless = []
+        self._volatile = _VolatileMajority(members, configuration, diskless)
+        return diskless
 
     def has_durable_majority(self) -> bool:
         """Return whether `volatile_majority` is known to be empty. Thread-safe."""
-        members, configuration, lacking = self._volatile
+        members, configuration, diskless = self._volatile
         is_current = members is self._members.all() and configuration is self.configuration
-        return is_current and not lacking
+        return is_current and not diskless
 
     def staying_voters_have_quorum(self) -> bool:
         """Return whether a quorum would remain after all stopping members have exited."""
@@ -445,7 +464,8 @@ class ReplicatedLog:
         """Return the names of the members that don't support `cluster_version`."""
         if self.group is None:
             return ()
-        views, names = self._members.adverts.group(), names_of(self._members.all())
+        views = self._members.adverts.group()
+        names = names_of(self._members.all())
         alive = [node_id for node_id, view in views.items() if view.state == "alive"]
         return tuple(
             names.get(node_id, node_id)
@@ -466,10 +486,10 @@ class ReplicatedLog:
         """
         if self.cluster_version < cluster_version:
             older = ", ".join(self.members_below_version(cluster_version))
+            advice = f"upgrade these nodes first: {older}" if older else "try again shortly"
             raise UnavailableError(
                 f"{what} requires cluster version {cluster_version}, but the cluster is at version "
-                f"{self.cluster_version}; "
-                + (f"upgrade these nodes first: {older}" if older else "try again shortly")
+                f"{self.cluster_version}; {advice}"
             )
 
 

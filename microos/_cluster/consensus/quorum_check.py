@@ -90,10 +90,13 @@ class QuorumCheck:
         return self._pong(call.caller)
 
     def _pong(self, sender: NodeId) -> bytes:
-        progress, counts_on = self._log.progress(), self._counts_on(sender)
-        return encode(
-            QuorumPong(self._calls.handlers.draining, self.is_departing, progress, counts_on)
+        pong = QuorumPong(
+            is_stopping=self._calls.handlers.draining,
+            is_departing=self.is_departing,
+            progress=self._log.progress(),
+            counts_on_sender=self._counts_on(sender),
         )
+        return encode(pong)
 
     def _counts_on(self, node_id: NodeId) -> bool:
         group = self._log.member_group
@@ -125,13 +128,17 @@ class QuorumCheck:
                 await self._needed.park()
             oldest = next(iter(self._waits), None)
             await self._clock.sleep_until(self._clock.now() + CHECK_INTERVAL)
+            # Check only if the same wait is still open, so that a series of short ones costs
+            # nothing.
             if oldest in self._waits or self.is_cluster_gone:
                 self.is_cluster_gone = not (self.restarts_voter or await self._may_have_quorum())
                 if self.is_cluster_gone:
                     self._waits.cancel()
 
     async def _may_have_quorum(self) -> bool:
-        configuration, started = self._log.configuration, self._clock.now()
+        """Race a round of pings against a read barrier, and return False only if both fail."""
+        configuration = self._log.configuration
+        started = self._clock.now()
         is_confirmed = False
 
         async def confirm() -> None:
@@ -143,14 +150,16 @@ class QuorumCheck:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(confirm)
-            current = await self.ping(voters(configuration))
-            if configuration.voters and failure_tolerance(configuration, current) >= 0:
+            pongs = await self.ping(voters(configuration))
+            if configuration.voters and failure_tolerance(configuration, pongs) >= 0:
                 is_confirmed = True
             else:
+                # Pings can fail instantly, so give the barrier a chance.
                 await self._clock.sleep_until(started + BARRIER_TIMEOUT)
             nursery.cancel_scope.cancel()
         # If the local process was stalled, unread responses may still be in the socket buffers.
-        return is_confirmed or self._clock.now() > started + self._timeout + BARRIER_TIMEOUT
+        was_stalled = self._clock.now() > started + self._timeout + BARRIER_TIMEOUT
+        return is_confirmed or was_stalled
 
     async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, QuorumPong]:
         """Ping nodes concurrently, and return the responses that arrive in time."""

@@ -30,9 +30,10 @@ class MemberChooser:
 
     def choose(self, members: Sequence[NodeId]) -> NodeId | None:
         """Return a random healthy member or, if all have failed, the least recently failed one."""
-        failed = self._failed_at = {
-            n: at for n, at in self._failed_at.items() if self.is_avoided(n)
+        self._failed_at = {
+            member: at for member, at in self._failed_at.items() if self.is_avoided(member)
         }
-        if others := [member for member in members if member not in failed]:
-            return self._random.choice(others)
-        return min(members, key=failed.__getitem__, default=None)
+        healthy = [member for member in members if member not in self._failed_at]
+        if healthy:
+            return self._random.choice(healthy)
+        return min(members, key=self._failed_at.__getitem__, default=None)

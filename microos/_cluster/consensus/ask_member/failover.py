@@ -117,8 +117,9 @@ class MemberAsker:
             UncertainError: If a member may have carried out a request that changes something.
         """
         excluded: set[NodeId] = set()
-        failures = 0
-        expiries = 0
+        failures = 0  # Each one lengthens the delay before the next attempt.
+        expiries = 0  # Each one gives the next attempt more time.
+        # Once `change.progress` is set, a failure leaves the block as an `UncertainError`.
         with MultiStepChange() as change:
             while True:
                 if self._waits_for_join:
@@ -136,9 +137,7 @@ class MemberAsker:
                     if self._writes and isinstance(error, UncertainError):
                         change.progress = f"a member may have carried out {self._endpoint}"
                     if member is not None:
-                        self._chooser.report_failure(member)
-                        if self._members_max is not None:
-                            excluded.add(member)
+                        self._avoid(member, excluded)
                     retry_at = self._clock.now() + self._delays.delay(failures)
                     if retry_at >= deadline or self._has_tried_enough(prefer, excluded):
                         raise self._no_member_error(error) from error
@@ -147,6 +146,12 @@ class MemberAsker:
                     expiries += 1
                 await self._clock.sleep_until(retry_at)
 
+    def _avoid(self, member: NodeId, excluded: set[NodeId]) -> None:
+        """Record a member's failure for later requests and, if each gets one try, for this one."""
+        self._chooser.report_failure(member)
+        if self._members_max is not None:
+            excluded.add(member)
+
     def _may_retry(self, error: MicroosError) -> bool:
         if isinstance(error, UncertainError) and not self._is_idempotent:
             return False  # The member may have carried the request out, and so would the next.
@@ -154,13 +159,13 @@ class MemberAsker:
 
     def _choose(self, prefer: Sequence[NodeId], excluded: set[NodeId]) -> NodeId | None:
         kernel = self._kernel
-        own = [] if kernel.log.member_group is None else [kernel.node_id]
-        for member in (*prefer, *own, kernel.log.followed):
+        this_node = [] if kernel.log.member_group is None else [kernel.node_id]
+        for member in (*prefer, *this_node, kernel.log.followed):
             if member is None or member in excluded:
                 continue
             if not self._chooser.is_avoided(member):
                 return member
-        members = kernel.members.with_log() + own
+        members = kernel.members.with_log() + this_node
         return self._chooser.choose([each for each in members if each not in excluded])
 
     def _has_tried_enough(self, prefer: Sequence[NodeId], excluded: set[NodeId]) -> bool:

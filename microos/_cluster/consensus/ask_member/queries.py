@@ -145,10 +145,12 @@ class MemberQuery(Generic[Q, R]):
         with on_behalf_of(None):
             await self._kernel.log.member_barrier(call.deadline)
         authorize(request)
-        with on_behalf_of(actor.get() if self._keeps_actor else None):
+        responding_for = actor.get() if self._keeps_actor else None
+        with on_behalf_of(responding_for):
             response = await self._prepare_and_respond(request, call.deadline)
         if not self._wait:
             return encode(redact(response))
+        # The client's token may have expired, or the policy changed, during a long poll.
         with on_behalf_of(await self._kernel.gateway.authenticate(call)):
             authorize(request)
             return encode(redact(response))

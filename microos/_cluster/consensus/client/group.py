@@ -86,7 +86,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.raft.composite import CompositeStateMachine
-from microos.raft.entry import LogCommand, RaftEntry
+from microos.raft.entry import LogCommand, RaftEntry, SnapshotMark
 from microos.raft.sessions import CLUSTER_VERSION
 
 RETRY_DELAY = 0.1
@@ -153,15 +153,25 @@ class StreamActivity:
     @property
     def received_at(self) -> float:
         """When a message or a part of one last arrived."""
-        return max(self.message_at, -inf if self._feed is None else self._feed.received_at())
+        if self._feed is None:
+            return self.message_at
+        return max(self.message_at, self._feed.received_at())
 
     @property
     def is_receiving(self) -> bool:
         """Whether data has just arrived, or the rest of a large message can still be expected."""
-        is_expected = self.is_lagging or self.received_at > self.message_at
-        return self._clock.now() < self.received_at + (
-            STALL_TIMEOUT if is_expected else self.timeout
-        )
+        expects_more = self.is_lagging or self.received_at > self.message_at
+        timeout = STALL_TIMEOUT if expects_more else self.timeout
+        return self._clock.now() < self.received_at + timeout
+
+
+@dataclass
+class _IncomingSnapshot:
+    """The part of a snapshot that has arrived on a stream."""
+
+    chunks: list[bytes] = field(default_factory=list)
+    size: int = 0
+    started_at: float = inf
 
 
 @dataclass(eq=False, slots=True)
@@ -221,20 +231,21 @@ class ClientGroup:
         """The earliest time at which this node may try to create a log."""
         self._has_ended = False
         self._origin = StateOrigin(parts, on_cluster)
-        self.state_machines = CompositeStateMachine(
-            1, [m for m in registry.all if m.number not in registry.members_only]
-        )
+        replicated = [each for each in registry.all if each.number not in registry.members_only]
+        self.state_machines = CompositeStateMachine(1, replicated)
         self.leader: NodeId | None = None
         self.source: NodeId | None = None
         """The member that this client follows."""
         self._following = trio.CancelScope()
+        """The scope of the current stream. Cancelling it makes the client fail over or move."""
         self.stream = StreamActivity(self._clock, parts.transport.links.timeouts.failover)
         self.freshness = Freshness(self._clock, FRESHNESS_INTERVAL, self.stream.timeout)
         self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
         """Applies entries that the current stream's member sent with a response."""
         self._next_member: NodeId | None = None
-        """The leader, once it has agreed to take over the stream."""
+        """The member to follow once the current stream has been cancelled on purpose."""
         self._move_after = -inf
+        """The earliest time at which this client may try to move to the leader again."""
         self._checked_at = -inf
         """When the most recent freshness check started."""
         self._commands = 0
@@ -275,33 +286,49 @@ class ClientGroup:
                 if member is None:
                     await self._members_changed.wait()
                     continue
-                try:
-                    self._next_member = None
-                    await self._follow(member)
-                    # `source` stays set during a move, so that commands aren't held up.
-                    while self._next_member is not None:
-                        member, self._next_member = self._next_member, None
-                        await self._follow(member)
-                except MicroosError as error:
-                    self.problem = f"{self._parts.members.address_book.name_of(member)}: {error}"
-                    if isinstance(error, RemoteProtocolError):
-                        self._needs_snapshot = True
-                self._chooser.report_failure(member)
-                if self.source is not None:
+                await self._follow_until_failover(member)
+                if self.source is not None:  # The member got as far as sending entries.
                     followed_at = self._clock.now()
-                self.source, self.stream = None, StreamActivity(self._clock, self.stream.timeout)
-                self.freshness.reset()
-                # A node that is joining the Raft group still needs the leader's ID for session
-                # keep-alives.
-                if not self._is_added:
-                    self.leader = None
-                if self._full_snapshot is not None and self._begin_log is not None:
-                    snapshot, self._full_snapshot = self._full_snapshot, None
-                    if await self._begin_log(*snapshot):
-                        break
-                    self._log_after = self._clock.now() + LOG_RETRY_DELAY
+                self._forget_stream()
+                if await self._try_to_begin_log():
+                    break
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             nursery.cancel_scope.cancel()
+
+    async def _follow_until_failover(self, member: NodeId) -> None:
+        """Follow a member, and any that this client moves to, until the last stream ends."""
+        try:
+            self._next_member = None
+            await self._follow(member)
+            # `source` stays set during a move, so that commands aren't held up.
+            while self._next_member is not None:
+                member = self._next_member
+                self._next_member = None
+                await self._follow(member)
+        except MicroosError as error:
+            self.problem = f"{self._parts.members.address_book.name_of(member)}: {error}"
+            if isinstance(error, RemoteProtocolError):
+                self._needs_snapshot = True  # A faulty member may have corrupted the state.
+        self._chooser.report_failure(member)
+
+    def _forget_stream(self) -> None:
+        self.source = None
+        self.stream = StreamActivity(self._clock, self.stream.timeout)
+        self.freshness.reset()
+        # A node that is joining the Raft group still needs the leader's ID for session keep-alives.
+        if not self._is_added:
+            self.leader = None
+
+    async def _try_to_begin_log(self) -> bool:
+        """Create a log if a full snapshot has arrived, and return whether `run` must exit."""
+        if self._full_snapshot is None or self._begin_log is None:
+            return False
+        last_chunk, chunks = self._full_snapshot
+        self._full_snapshot = None
+        if await self._begin_log(last_chunk, chunks):
+            return True
+        self._log_after = self._clock.now() + LOG_RETRY_DELAY  # The disk is full.
+        return False
 
     @property
     def _is_added(self) -> bool:
@@ -343,47 +370,57 @@ class ClientGroup:
         )
 
         position = position_of(self._origin.cluster, self.state_machines)
-        follow = encode(
-            replace(position, needs_all=self._is_added, needs_snapshot=self._needs_snapshot)
-        )
-
+        request = replace(position, needs_all=self._is_added, needs_snapshot=self._needs_snapshot)
         token = self._tokens.requested = self._tokens.current
         self.stream = StreamActivity(
             self._clock, self.stream.timeout, member, feed, is_lagging=self.stream.is_lagging
         )
-
-        async def call() -> None:
-            error: MicroosError | None = None
-            try:
-                await self._calls.attempt(
-                    member, FEED, follow, inf, token=token, streams=CallerStreams(None, feed)
-                )
-            except MicroosError as caught:
-                error = caught
-            feed.end(error)
-
         context = copy_context()  # Event handlers must not inherit a caller's span or account.
 
-        def piggyback(entries: Sequence[RaftEntry]) -> None:
-            if not (nursery.cancel_scope.cancel_called or self._needs_snapshot):
-                try:
-                    context.run(self._apply_entries, entries)
-                except MicroosError as error:
-                    feed.end(error)
-                self._report_applied()
-
+        # The error is raised outside the nursery, which would wrap it in an exception group.
+        failure: MicroosError | None = None
         async with trio.open_nursery() as nursery:
-            self._following, self._piggyback = nursery.cancel_scope, piggyback
-            nursery.start_soon(call)
+            self._following = nursery.cancel_scope
+            self._piggyback = partial(self._apply_piggybacked, feed, nursery.cancel_scope, context)
+            nursery.start_soon(self._request_feed, member, request, token, feed)
             nursery.start_soon(self._keep_checking_freshness, member, feed)
-            error: MicroosError | None = None
             try:
                 await self._apply(feed, member, token, checked_at, read_index)
-            except MicroosError as caught:
-                error = caught
+            except MicroosError as error:
+                failure = error
             nursery.cancel_scope.cancel()
-        if error is not None:
-            raise error
+        if failure is not None:
+            raise failure
+
+    async def _request_feed(
+        self, member: NodeId, request: FeedRequest, token: str, feed: ItemReceiver[FeedResponse]
+    ) -> None:
+        """Make the call that fills `feed`, and end the feed with the call's outcome."""
+        streams = CallerStreams(None, feed)
+        try:
+            await self._calls.attempt(
+                member, FEED, encode(request), inf, token=token, streams=streams
+            )
+        except MicroosError as error:
+            feed.end(error)
+        else:
+            feed.end(None)
+
+    def _apply_piggybacked(
+        self,
+        feed: ItemReceiver[FeedResponse],
+        following: trio.CancelScope,
+        context: Context,
+        entries: Sequence[RaftEntry],
+    ) -> None:
+        """Apply the entries that came with a response, unless their member's stream has ended."""
+        if following.cancel_called or self._needs_snapshot:
+            return
+        try:
+            context.run(self._apply_entries, entries)
+        except MicroosError as error:
+            feed.end(error)
+        self._report_applied()
 
     async def _keep_checking_freshness(
         self, member: NodeId, feed: ItemReceiver[FeedResponse]
@@ -402,7 +439,8 @@ class ClientGroup:
             except MicroosError as error:
                 feed.end(UnavailableError(str(error)))
                 return
-            commands, self._commands = self._commands, 0
+            commands = self._commands
+            self._commands = 0
             may_move = commands >= BUSY_COMMANDS and self._checked_at >= self._move_after
             if may_move and self.leader is not None and self.leader != member:
                 await self._move_to(self.leader)
@@ -423,7 +461,8 @@ class ClientGroup:
                 return True
             raise UnavailableError("the state stream from the member is lagging")
         except MicroosError:
-            if self._clock.now() < deadline or not self.stream.is_receiving:
+            is_slow_link = self._clock.now() >= deadline and self.stream.is_receiving
+            if not is_slow_link:
                 raise
         return False
 
@@ -434,9 +473,11 @@ class ClientGroup:
             MicroosError: If the member has failed, or its stream can't keep up.
         """
         stream = self.stream
-        stream.is_lagging, self.leader = True, None
+        stream.is_lagging = True
+        self.leader = None
         self.freshness.reset()
-        lag, setbacks = inf, 0
+        lag = inf  # How many seconds the latest check's index took to arrive.
+        setbacks = 0
         while lag > self.stream.timeout:
             if setbacks == SETBACKS_MAX:
                 raise UnavailableError(f"this node keeps falling behind; {SLOW_LINK}")
@@ -444,21 +485,29 @@ class ClientGroup:
             try:
                 reply = await self._calls.attempt(member, FRESHNESS, b"", started + STALL_TIMEOUT)
             except MicroosError:
-                if self._clock.now() < started + STALL_TIMEOUT or not stream.is_receiving:
-                    raise
-                continue  # The response is queued behind a very large entry.
-            index = decode_index(reply.body)
-            while self.state_machines.applied < index:
-                stalls_at = max(started, stream.received_at) + STALL_TIMEOUT
-                if self._clock.now() >= stalls_at:
-                    raise UnavailableError("the state stream from the member has stalled")
-                with self._clock.timeout_at(stalls_at):
-                    await self._applied_moved.park()
+                has_timed_out = self._clock.now() >= started + STALL_TIMEOUT
+                if has_timed_out and stream.is_receiving:
+                    continue  # The response is queued behind a very large entry.
+                raise
+            await self._wait_applied_unless_stalled(decode_index(reply.body), stream, started)
             self.freshness.confirm(started)
-            before, lag = lag, self._clock.now() - started
-            setbacks = setbacks + 1 if lag > before else 0
-        stream.is_lagging, self.leader = False, stream.leader
+            previous_lag = lag
+            lag = self._clock.now() - started
+            setbacks = setbacks + 1 if lag > previous_lag else 0
+        stream.is_lagging = False
+        self.leader = stream.leader
         self.sessions.notify()
+
+    async def _wait_applied_unless_stalled(
+        self, index: Index, stream: StreamActivity, started: float
+    ) -> None:
+        """Wait for an entry for as long as data keeps arriving, or raise `UnavailableError`."""
+        while self.state_machines.applied < index:
+            stalls_at = max(started, stream.received_at) + STALL_TIMEOUT
+            if self._clock.now() >= stalls_at:
+                raise UnavailableError("the state stream from the member has stalled")
+            with self._clock.timeout_at(stalls_at):
+                await self._applied_moved.park()
 
     async def _move_to(self, leader: NodeId) -> None:
         """End the current stream in favor of the leader's, if it is reachable and has room."""
@@ -480,8 +529,8 @@ class ClientGroup:
         read_index: Index,
     ) -> None:
         """Apply a stream's messages, given the time and result of the check that preceded it."""
-        chunks: list[bytes] = []
-        size, started_at = 0, inf
+        snapshot = _IncomingSnapshot()
+        # Each projection is a delta against the previous one on the same stream.
         expand = partial(expand_projection, {})
         async for message in feed:
             self._check_cluster_version()
@@ -489,67 +538,99 @@ class ClientGroup:
             match message:
                 case FeedHistoryReplaced():
                     self._abandon_history(message)
+                case FeedSnapshotChunk(is_last=False):
+                    self._add_chunk(snapshot, message.data)
                 case FeedSnapshotChunk():
-                    if not chunks:
-                        started_at = self._clock.now()
-                    elif (
-                        self._clock.now() > started_at + self.stream.timeout and not self._is_added
-                    ):
-                        self.stream.is_lagging, self.leader = True, None  # It is outdated already.
-                    chunks.append(message.data)
-                    size += len(message.data)
-                    if size > limits.SNAPSHOT_MAX:
-                        raise RemoteProtocolError("the snapshot exceeds the size limit")
-                    if message.is_last and message.mark is not None:
-                        if not self._is_added or message.mark.index < self.state_machines.applied:
-                            raise RemoteProtocolError("received an unexpected full snapshot")
-                        CompositeStateMachine(1, self._parts.state_machines.all).check_snapshot(
-                            message.mark, chunks
-                        )
-                        self._full_snapshot = message, chunks
-                        return
-                    if message.is_last:
-                        before = self._origin.cluster, self.state_machines.epoch
-                        if (
-                            not (self._needs_snapshot or self._parts.local.is_untrusted)
-                            and before == (message.cluster, message.epoch)
-                            and message.index <= self.state_machines.applied
-                        ):
-                            chunks, size = [], 0  # Piggybacked entries have overtaken it.
-                            continue
-                        self.state_machines.epoch = message.epoch
-                        self._needs_snapshot = True
-                        if self._parts.local.is_untrusted:
-                            events = self.state_machines.load_projections(chunks, expand)
-                            self._tokens.loaded = token
-                        else:
-                            self.state_machines.restore(chunks)
-                            events = self.state_machines.restored()
-                        self._needs_snapshot = False
-                        chunks, size = [], 0
-                        self._origin.loaded(message.cluster)
-                        self._has_state.set()
-                        for state_machine, event in events:
-                            self._parts.state_machines.dispatch(state_machine, event)
+                    self._add_chunk(snapshot, message.data)
+                    if message.mark is not None:
+                        self._check_full_snapshot(message.mark, snapshot.chunks)
+                        self._full_snapshot = message, snapshot.chunks
+                        return  # `run` creates the log.
+                    if self._has_overtaken(message):
+                        snapshot = _IncomingSnapshot()
+                        continue
+                    self._load_snapshot(message, snapshot.chunks, token, expand)
+                    snapshot = _IncomingSnapshot()
                 case FeedEntries():
-                    if self._needs_snapshot:
-                        raise RemoteProtocolError("expected a snapshot, got entries")
-                    if self.source != member:
-                        self.source = member
-                        self.requests.cancel(keep=member)
-                    self._origin.pin()
+                    self._accept_source(member)
                     self._apply_entries(message.entries)
                     if self.state_machines.applied >= read_index:
                         self.freshness.confirm(checked_at)
-                    self.stream.leader = message.leader or None
-                    hides_leader = self.stream.is_lagging and not self._is_added
-                    if self.stream.leader != self.leader and not hides_leader:
-                        self.leader = self.stream.leader
-                        self.sessions.notify()
+                    self._update_leader(message.leader or None)
                     if self._is_added:
                         self._report_applied()
-                        return
+                        return  # The next stream asks for a full snapshot.
             self._report_applied()
+
+    def _add_chunk(self, snapshot: _IncomingSnapshot, data: bytes) -> None:
+        now = self._clock.now()
+        if not snapshot.chunks:
+            snapshot.started_at = now
+        elif now > snapshot.started_at + self.stream.timeout and not self._is_added:
+            # The transfer is so slow that the snapshot will be outdated by the time it is complete.
+            self.stream.is_lagging = True
+            self.leader = None
+        snapshot.chunks.append(data)
+        snapshot.size += len(data)
+        if snapshot.size > limits.SNAPSHOT_MAX:
+            raise RemoteProtocolError("the snapshot exceeds the size limit")
+
+    def _check_full_snapshot(self, mark: SnapshotMark, chunks: list[bytes]) -> None:
+        """Raise `RemoteProtocolError` unless this node can start its log from a snapshot."""
+        if not self._is_added or mark.index < self.state_machines.applied:
+            raise RemoteProtocolError("received an unexpected full snapshot")
+        CompositeStateMachine(1, self._registry.all).check_snapshot(mark, chunks)
+
+    def _has_overtaken(self, last_chunk: FeedSnapshotChunk) -> bool:
+        """Return whether piggybacked entries have already taken the state beyond a snapshot."""
+        # An untrusted client's projections can change at the same index, as when its token does.
+        if self._needs_snapshot or self._parts.local.is_untrusted:
+            return False
+        return (
+            last_chunk.cluster == self._origin.cluster
+            and last_chunk.epoch == self.state_machines.epoch
+            and last_chunk.index <= self.state_machines.applied
+        )
+
+    def _load_snapshot(
+        self,
+        last_chunk: FeedSnapshotChunk,
+        chunks: list[bytes],
+        token: str,
+        expand: Callable[[int, bytes], bytes],
+    ) -> None:
+        """Replace the state with a snapshot or, on an untrusted client, with new projections."""
+        self.state_machines.epoch = last_chunk.epoch
+        # If loading fails halfway, the next stream must not resume from what is left.
+        self._needs_snapshot = True
+        if self._parts.local.is_untrusted:
+            events = self.state_machines.load_projections(chunks, expand)
+            self._tokens.loaded = token
+        else:
+            self.state_machines.restore(chunks)
+            events = self.state_machines.restored()
+        self._needs_snapshot = False
+        self._origin.loaded(last_chunk.cluster)
+        self._has_state.set()
+        for state_machine, event in events:
+            self._registry.dispatch(state_machine, event)
+
+    def _accept_source(self, member: NodeId) -> None:
+        """Direct requests to a member, now that its stream has reached the entries."""
+        if self._needs_snapshot:
+            raise RemoteProtocolError("expected a snapshot, got entries")
+        if self.source != member:
+            self.source = member
+            self.requests.cancel(keep=member)
+        self._origin.pin()
+
+    def _update_leader(self, leader: NodeId | None) -> None:
+        self.stream.leader = leader
+        # A lagging client reports no leader until `_catch_up` has finished.
+        hides_leader = self.stream.is_lagging and not self._is_added
+        if leader != self.leader and not hides_leader:
+            self.leader = leader
+            self.sessions.notify()
 
     def _report_applied(self) -> None:
         self._visible = Index(0) if self._needs_snapshot else self.state_machines.applied
@@ -565,15 +646,15 @@ class ClientGroup:
 
     def _apply_entries(self, entries: Sequence[RaftEntry]) -> None:
         for entry in entries:
-            if (
-                entry.index > self.state_machines.applied
-            ):  # The stream can repeat piggybacked entries.
-                self._check_cluster_version()
-                self.state_machines.check_next(entry)
-                for state_machine, event in self.state_machines.apply(entry).events:
-                    self._parts.state_machines.dispatch(state_machine, event)
+            if entry.index <= self.state_machines.applied:
+                continue  # The stream can repeat piggybacked entries.
+            self._check_cluster_version()
+            self.state_machines.check_next(entry)
+            for state_machine, event in self.state_machines.apply(entry).events:
+                self._registry.dispatch(state_machine, event)
 
     def _check_cluster_version(self) -> None:
+        # Only an observer is affected, because it may have to hold the log one day.
         if self._begin_log is not None and self.state_machines.cluster_version > CLUSTER_VERSION:
             raise UnavailableError(
                 f"the cluster is at version {self.state_machines.cluster_version}, but this "
@@ -633,6 +714,7 @@ class ClientGroup:
                     raise NoQuorumError(
                         "timed out waiting for this node to catch up with the cluster state"
                     )
+                # The index belongs to a history that has been replaced, so ask for a new one.
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     async def _request_read_index(self, deadline: float) -> bytes:
@@ -644,7 +726,8 @@ class ClientGroup:
         self._in_flight[call] = None
         try:
             until = min(deadline, give_up_at)
-            return (await self._calls.attempt(self.source, BARRIER, b"", until)).body
+            reply = await self._calls.attempt(self.source, BARRIER, b"", until)
+            return reply.body
         except MicroosError as error:
             self._fail_over_if_silent(following, give_up_at, error)
             raise
@@ -665,13 +748,19 @@ class ClientGroup:
         Returns:
             False if the deadline expires, or if the `history` that has the entry is replaced.
         """
-        following, give_up_at = self._following, self._clock.now() + self.stream.timeout
-        while self.state_machines.applied < index or self._tokens.loaded != self._tokens.current:
+        tokens = self._tokens
+        # Remember the stream, so that a later member isn't blamed for this one's delay.
+        following = self._following
+        give_up_at = self._clock.now() + self.stream.timeout
+        # An untrusted client's reads also need the projections for its current token.
+        while self.state_machines.applied < index or tokens.loaded != tokens.current:
             if self._has_ended or history != self._registry.history:
                 return False
-            if self._tokens.requested != self._tokens.current and self.source is not None:
-                self._next_member, self._tokens.requested = self.source, self._tokens.current
-                self._following.cancel()  # Restart the stream with the new token.
+            if tokens.requested != tokens.current and self.source is not None:
+                # Restart the stream from the same member, with the new token.
+                self._next_member = self.source
+                tokens.requested = tokens.current
+                self._following.cancel()
             with self._clock.timeout_at(min(deadline, give_up_at)) as scope:
                 await self._applied_moved.park()
             if scope.cancelled_caught:
@@ -679,13 +768,14 @@ class ClientGroup:
                     return False
                 if not self.stream.is_receiving:
                     following.cancel()  # The member is lagging, so fail over to another.
-                give_up_at = inf
+                give_up_at = inf  # Each wait causes at most one failover.
         return history == self._registry.history
 
     # Committing. These methods run in the sender's thread, which may not be the node's. They only
     # read the stream's state, and leave any changes to `call_in_node`.
 
     def _attempt(self, commit: RemoteCommit) -> None:
+        """Send a batch to the member that this node follows, or try later if there is none."""
         batch = commit.batch
         # Read the member before the history. The node's thread replaces the history before it
         # follows a new member, so a command of the old history can never be sent to that member.
@@ -695,9 +785,10 @@ class ClientGroup:
         if batch.history != self._registry.history:
             # The new history may have given the session's ID to another session.
             if batch.commands[0].session:
-                batch.finish(_replaced_after_sending() if commit.is_sent else abandoned_error())
+                error = _replaced_after_sending() if commit.is_sent else abandoned_error()
+                batch.finish(error)
                 return
-            batch.history = self._registry.history
+            batch.history = self._registry.history  # Opening a session is safe in any history.
         if member is None:
             self._retry(commit)
             return
@@ -711,11 +802,11 @@ class ClientGroup:
         self._in_flight[commit] = None
         done = partial(self._attempt_ended, commit)
         # An untrusted client attaches the current actor's token, and this may be a callback.
-        caller = actor.set(batch.actor)
+        previous_actor = actor.set(batch.actor)
         try:
             cancel = batch.calls.post(member, COMMIT, body, until, done)
         finally:
-            actor.reset(caller)
+            actor.reset(previous_actor)
         if commit in self._in_flight:  # Otherwise the attempt has already ended.
             commit.cancel_step = cancel
 
@@ -738,6 +829,7 @@ class ClientGroup:
             self._committed(commit, response)
 
     def _attempt_failed(self, commit: RemoteCommit, error: MicroosError) -> None:
+        """Retry a batch after a failed call, unless the error is the member's final response."""
         batch = commit.batch
         batch.call_in_node(
             partial(self._fail_over_if_silent, commit.following, commit.give_up_at, error)
@@ -805,14 +897,14 @@ class ClientGroup:
     def reason(self) -> str:
         """Return a one-sentence explanation of why a command might not commit."""
         stream = self.stream
-        if stream.member and (stream.is_lagging or (self.source is None and stream.is_receiving)):
+        is_loading = self.source is None and stream.is_receiving
+        if stream.member and (stream.is_lagging or is_loading):
             name = self._parts.members.address_book.name_of(stream.member)
             return f"this node is catching up with member {name}; {SLOW_LINK}"
         if self.source is not None:
             return f"member {self.source[:8]} did not respond"
-        return (
-            f"no member is streaming its state to this node{self.problem and f' ({self.problem})'}"
-        )
+        cause = f" ({self.problem})" if self.problem else ""
+        return f"no member is streaming its state to this node{cause}"
 
     def status(self) -> RaftStatus:
         applied = self.state_machines.applied

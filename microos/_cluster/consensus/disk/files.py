@@ -108,17 +108,17 @@ class NodeFiles:
         Raises:
             StorageError: If the directory belongs to another cluster or can't be read.
         """
-        found = await load_identity(runtime.disk)
-        if found is None:
-            found = _new_identity(runtime, label, b"", 0)
-            await save_identity(runtime.disk, found)
-        if found.label != label:
+        identity = await load_identity(runtime.disk)
+        if identity is None:
+            identity = _new_identity(runtime, label, cluster=b"", epoch=0)
+            await save_identity(runtime.disk, identity)
+        if identity.label != label:
             raise StorageError(
-                f"the data directory belongs to cluster {found.label!r}, not {label!r}; change the "
-                "cluster setting or use a different data directory",
+                f"the data directory belongs to cluster {identity.label!r}, not {label!r}; change "
+                "the cluster setting or use a different data directory",
                 reason="foreign",
             )
-        return cls(runtime, found)
+        return cls(runtime, identity)
 
     async def remembered(self) -> MemberFile | None:
         """Return the member list saved by the previous run, or None if it's missing or corrupt."""
@@ -135,13 +135,17 @@ class NodeFiles:
             return None
         data = await read_small(self._disk, CLUSTER_FILE)
         cluster = InitialCluster(id=identity.cluster, epoch=identity.epoch)
-        if data is not None and (saved := _decode_cluster(data)).epoch == identity.epoch:
+        if data is not None:
+            saved = _decode_cluster(data)
             # The epochs only differ if `join` was interrupted before it saved the identity.
-            cluster = saved
+            if saved.epoch == identity.epoch:
+                cluster = saved
         try:
             return await self._open_log(cluster)
         except CorruptionError as error:
             number = await quarantine(self._disk)
+            # The old ID may have cast votes and acknowledged entries that are now lost, so the
+            # group must never hear from it again.
             self.identity = _new_identity(
                 self._runtime, identity.label, identity.cluster, identity.epoch
             )
@@ -202,7 +206,8 @@ class NodeFiles:
         if cluster.epoch > 1:
             await archive_older_epoch(self._disk, self.identity)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
-        mark, hard_state = loaded.mark, loaded.hard_state
+        mark = loaded.mark
+        hard_state = loaded.hard_state
         snapshot: tuple[bytes, ...] = ()
         if mark is not None:
             snapshot = await read_snapshot(self._disk, mark)

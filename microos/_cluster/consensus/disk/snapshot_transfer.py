@@ -43,6 +43,9 @@ RESEND_AFTER = 5.0
 PROGRESS_TIMEOUT = 60.0
 """Seconds without progress before a transfer is aborted. Raft then starts a new one."""
 
+FAILED = -1
+"""The size with which a follower reports that a transfer has failed."""
+
 _Data = Annotated[bytes, msgspec.Meta(max_length=limits.SNAPSHOT_CHUNK)]
 
 
@@ -62,7 +65,7 @@ class SnapshotPiece(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Acknowledges the contiguous bytes received so far. A `size` of -1 reports a failure."""
+    """Acknowledges the contiguous bytes received so far, or reports `FAILED`."""
 
     transfer: int
     size: int
@@ -89,9 +92,35 @@ class _IncomingTransfer(msgspec.Struct):
 
 
 class _OutgoingTransfer:
-    def __init__(self) -> None:
+    """The sender's position in one transfer."""
+
+    def __init__(self, number: int, node_id: NodeId, data: bytes) -> None:
+        self.number = number
+        self.node_id = node_id
+        self.data = data
         self.acknowledged = 0
+        """The number of bytes that the follower has, or `FAILED`."""
         self.moved = trio.Event()
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Start over at the last acknowledged byte, with a new window."""
+        self.sent = self.acknowledged
+        self.window = TransferWindow(WINDOW_MAX, QUEUEING_DELAY)
+        self.in_flight: deque[tuple[int, float]] = deque()
+        """The end offset and the send time of each unacknowledged piece."""
+
+    def adjust_window(self, previously_acknowledged: int, now: float) -> None:
+        """Give the window the round trips of the pieces that have just been acknowledged."""
+        while self.in_flight:
+            end, sent_at = self.in_flight[0]
+            if end > self.acknowledged:
+                break
+            self.in_flight.popleft()
+            self.window.measure(sent_at, now)
+        self.window.acknowledge(
+            self.acknowledged - previously_acknowledged, self.sent - previously_acknowledged
+        )
 
 
 class SnapshotTransfers:
@@ -139,44 +168,48 @@ class SnapshotTransfers:
         except (StorageError, OSError):
             return False
         transfer = self._random.randrange(1 << 62)
-        outgoing = self._outgoing[transfer] = _OutgoingTransfer()
+        outgoing = self._outgoing[transfer] = _OutgoingTransfer(transfer, node_id, data)
         try:
             offer = SnapshotOffer(transfer, message, len(data), xxh3(data))
             self._send(node_id, Channel.SNAPSHOT, encode(offer))
-            return await self._stream(node_id, transfer, data, outgoing)
+            return await self._stream(outgoing)
         finally:
             del self._outgoing[transfer]
 
-    async def _stream(
-        self, node_id: NodeId, transfer: int, data: bytes, outgoing: _OutgoingTransfer
-    ) -> bool:
-        window = TransferWindow(WINDOW_MAX, QUEUEING_DELAY)
-        in_flight: deque[tuple[int, float]] = deque()  # The end and send time of each piece.
-        sent, moved_at = 0, self._clock.now()
-        while (before := outgoing.acknowledged) < len(data):
-            sent = max(sent, before)
-            while sent < min(len(data), before + window.size):
-                size = min(limits.SNAPSHOT_CHUNK, window.size // 2)
-                piece = SnapshotPiece(transfer, sent, data[sent : sent + size])
-                if not self._send(node_id, Channel.SNAPSHOT, encode(piece)):
-                    break
-                sent += len(piece.data)
-                in_flight.append((sent, self._clock.now()))
+    async def _stream(self, outgoing: _OutgoingTransfer) -> bool:
+        """Send pieces until all are acknowledged, or return False if the transfer fails."""
+        progressed_at = self._clock.now()
+        while outgoing.acknowledged < len(outgoing.data):
+            before = outgoing.acknowledged
+            self._fill_window(outgoing)
             outgoing.moved = trio.Event()
             with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
                 await outgoing.moved.wait()
             now = self._clock.now()
             if outgoing.acknowledged > before:
-                moved_at = now
-                while in_flight and in_flight[0][0] <= outgoing.acknowledged:
-                    window.measure(in_flight.popleft()[1], now)
-                window.acknowledge(outgoing.acknowledged - before, sent - before)
-            elif outgoing.acknowledged <= 0 or now >= moved_at + PROGRESS_TIMEOUT:
-                return False  # Without any progress, the follower may have missed the offer.
+                progressed_at = now
+                outgoing.adjust_window(before, now)
+            elif outgoing.acknowledged <= 0:
+                return False  # The follower has reported a failure, or may have missed the offer.
+            elif now >= progressed_at + PROGRESS_TIMEOUT:
+                return False
             else:
-                window, sent = TransferWindow(WINDOW_MAX, QUEUEING_DELAY), before
-                in_flight.clear()
+                outgoing.rewind()
         return True
+
+    def _fill_window(self, outgoing: _OutgoingTransfer) -> None:
+        # After a rewind, the follower may turn out to have more than has been sent again.
+        outgoing.sent = max(outgoing.sent, outgoing.acknowledged)
+        limit = min(len(outgoing.data), outgoing.acknowledged + outgoing.window.size)
+        piece_size = min(limits.SNAPSHOT_CHUNK, outgoing.window.size // 2)
+        while outgoing.sent < limit:
+            offset = outgoing.sent
+            data = outgoing.data[offset : offset + piece_size]
+            piece = SnapshotPiece(outgoing.number, offset, data)
+            if not self._send(outgoing.node_id, Channel.SNAPSHOT, encode(piece)):
+                return
+            outgoing.sent += len(data)
+            outgoing.in_flight.append((outgoing.sent, self._clock.now()))
 
     def receive(self, body: bytes, sender: NodeId) -> None:
         """Handle a frame from the snapshot channel.
@@ -189,16 +222,19 @@ class SnapshotTransfers:
             case SnapshotOffer() if self._is_leader(sender):
                 check_mark(message.message)
                 self._incoming = _IncomingTransfer(message, sender)
-                self._drop_if_abandoned(self._incoming, -1)
+                self._drop_if_abandoned(self._incoming, size=None)
             case SnapshotAck(transfer, size):
                 outgoing = self._outgoing.get(transfer)
-                if outgoing is not None and not 0 <= size <= outgoing.acknowledged:
+                if outgoing is None:
+                    return
+                is_outdated = 0 <= size <= outgoing.acknowledged
+                if not is_outdated:
                     outgoing.acknowledged = size
                     outgoing.moved.set()
             case SnapshotPiece():
                 self._receive_piece(message, sender)
 
-    def _drop_if_abandoned(self, incoming: _IncomingTransfer, size: int) -> None:
+    def _drop_if_abandoned(self, incoming: _IncomingTransfer, size: int | None) -> None:
         """Discard a transfer that has stalled at `size` bytes, or else schedule another check."""
         if self._incoming is not incoming:
             return
@@ -212,10 +248,11 @@ class SnapshotTransfers:
         )
 
     def _receive_piece(self, piece: SnapshotPiece, sender: NodeId) -> None:
+        """Append a piece if it is the next one, and tell the sender how much has arrived."""
         incoming = self._incoming
         if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
             if piece.offset:  # This node has restarted or changed leaders since the offer.
-                self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, -1)))
+                self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, FAILED)))
             return
         if piece.offset != len(incoming.data):
             # A piece or an acknowledgement was lost with its connection.
@@ -235,15 +272,15 @@ class SnapshotTransfers:
         self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
 
     def _finish(self, incoming: _IncomingTransfer) -> int:
-        """Verify and deliver the snapshot. Return the size to acknowledge, or -1 on failure."""
+        """Verify and deliver the snapshot. Return the size to acknowledge, or `FAILED`."""
         data = bytes(incoming.data)
         if xxh3(data) != incoming.offer.digest:
-            return -1
+            return FAILED
         try:
             mark, chunks = decode_snapshot(data)
         except StorageError:
-            return -1
+            return FAILED
         if mark != incoming.offer.message.mark:
-            return -1
+            return FAILED
         self._on_arrived(ReceivedSnapshot(incoming.offer.message, incoming.sender, chunks))
         return len(data)

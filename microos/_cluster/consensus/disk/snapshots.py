@@ -76,11 +76,14 @@ class RaftSnapshots:
 
     def take_if_due(self, *, is_disk_full: bool) -> None:
         """Start a snapshot if the log has reached its size threshold, or to free up a full disk."""
-        since = self._state_machines.applied - (self._mark.index if self._mark else 0)
-        if not self._snapshotting and (
-            since >= self._settings.snapshot_after_entries
+        if self._snapshotting:
+            return
+        covered = self._mark.index if self._mark else 0
+        new_entries = self._state_machines.applied - covered
+        if (
+            new_entries >= self._settings.snapshot_after_entries
             or self.bytes_since_mark >= self._settings.snapshot_after_bytes
-            or (since > 0 and is_disk_full)
+            or (new_entries > 0 and is_disk_full)
         ):
             self._snapshotting = True
             self._nursery.start_soon(self._snapshot)
@@ -112,6 +115,8 @@ class RaftSnapshots:
         mark = SnapshotMark(
             applied, term, self._state_machines.configuration, self._state_machines.time
         )
+        # Capture the state before the first `await`, while it still matches `mark`. The order of
+        # the following writes is what makes a crash at any point safe.
         state = self._state_machines.snapshot_lazily()
         if self._save_files is not None:
             await self._save_files()
@@ -123,6 +128,7 @@ class RaftSnapshots:
             release_free_memory()
         await drop_older(self._runtime.disk, mark)
         self.bytes_since_mark = max(0, self.bytes_since_mark - size)
+        # A newer snapshot may have arrived from the leader in the meantime.
         if self._mark is None or self._mark.index < mark.index:
             self._mark = self.compaction = mark
             self._schedule_turn()
@@ -134,7 +140,10 @@ class RaftSnapshots:
         assert mark is not None
         log = self._raft.log
         first = log.first_within(mark.index, self._settings.trailing_bytes)
-        if lagging := [index for read in self.readers.values() if (index := read()) < first]:
+        needed = [next_index() for next_index in self.readers.values()]
+        lagging = [index for index in needed if index < first]
+        if lagging:
+            # A stream that is too far behind gets a snapshot instead of pinning the log.
             oldest = log.first_within(mark.index, self._settings.catch_up_bytes)
             first = min((index for index in lagging if index >= oldest), default=first)
         self._raft.compact(mark, first)

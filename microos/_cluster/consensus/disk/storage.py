@@ -24,8 +24,11 @@ from microos.raft.entry import PersistBatch
 from microos.raft.replication import INFLIGHT_BYTES_MAX
 from microos.settings import RaftSettings
 
-LATENCY_SAMPLES, LATENCY_WINDOW = 5, 30.0
-"""The disk's latency is the median of this many writes, if they are this recent, in seconds."""
+LATENCY_SAMPLES = 5
+"""The disk's latency is the median of this many writes."""
+
+LATENCY_WINDOW = 30.0
+"""Seconds for which a write counts toward the disk's latency."""
 
 StorageStatus = Literal["ok", "full", "failed"]
 """Unless it is `ok`, writes are rejected and reads may be stale."""
@@ -94,8 +97,11 @@ class RaftStorage:
         """Return the median duration of recent log writes and the age of the running one, or 0."""
         now = self._clock.now()
         recent = sorted(took for ended, took in self._latencies if now - ended < LATENCY_WINDOW)
-        median = recent[(len(recent) - 1) // 2] if 2 * len(recent) > LATENCY_SAMPLES else 0.0
-        return median, 0.0 if self._writing_since is None else now - self._writing_since
+        median = 0.0
+        if 2 * len(recent) > LATENCY_SAMPLES:  # With fewer, one slow write could be the median.
+            median = recent[(len(recent) - 1) // 2]
+        running_for = 0.0 if self._writing_since is None else now - self._writing_since
+        return median, running_for
 
     def check_writable(self) -> None:
         """Raise an exception if the disk is full or has failed, so new commands are rejected."""
@@ -127,9 +133,10 @@ class RaftStorage:
                     await self.snapshots.write_received(batch.snapshot)
             await self._write_log(batches)
         except CorruptionError:
-            raise
+            raise  # Unlike any other `StorageError`, it can't be retried.
         except StorageError as error:
             self._writing = []
+            # The batches go back in front of those that were queued during the write.
             self.unwritten = batches + self.unwritten
             await self._pause_after(error)
             return ()

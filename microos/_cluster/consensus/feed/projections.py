@@ -74,29 +74,36 @@ class ClientProjections:
 
         Cost: O(size of the state machines that have changed).
         """
-        access, projections = self._access, {}
+        access = self._access
+        deltas: dict[int, bytes] = {}
         for state_machine in self._state_machines:
             number = state_machine.number
-            changes = state_machines.changed_at.get(number), state_machine.projection_version
-            inputs = changes, access.policy, access.mode, client
+            version = (state_machines.changed_at.get(number), state_machine.projection_version)
+            inputs = (version, access.policy, access.mode, client)
             if self._inputs.get(number) == inputs:
                 continue
             self._inputs[number] = inputs
             self._urgent[number] = state_machine.is_urgent_for(client.client)
             with on_behalf_of(client):
                 projection = encode(state_machine.projection(access))
-            if (digest := sha256(projection).digest()) != self._digests.get(number):
-                delta, self._blocks[number] = projection_delta(
-                    projection, self._blocks.get(number, {})
-                )
-                self._digests[number], projections[number] = digest, encode(delta)
-        return state_machines.projection_chunks(NodeId(client.client), projections)
+            digest = sha256(projection).digest()
+            if digest == self._digests.get(number):
+                continue  # Nothing has changed in the part that this client may read.
+            delta, blocks = projection_delta(projection, self._blocks.get(number, {}))
+            self._blocks[number] = blocks
+            self._digests[number] = digest
+            deltas[number] = encode(delta)
+        return state_machines.projection_chunks(NodeId(client.client), deltas)
 
 
 def projection_delta(
-    projection: bytes, known: dict[bytes, int]
+    projection: bytes, previous_blocks: dict[bytes, int]
 ) -> tuple[ProjectionDelta, dict[bytes, int]]:
-    """Return a projection's delta against the `known` blocks, and its blocks for the next call."""
+    """Return a projection's delta against the previous one, and its blocks for the next call.
+
+    Args:
+        previous_blocks: The offset of each block in the previous projection, by its digest.
+    """
     delta: ProjectionDelta = []
     blocks: dict[bytes, int] = {}
     start = 0
@@ -105,14 +112,24 @@ def projection_delta(
             continue
         block = projection[start:end]
         digest = sha256(block).digest()
-        blocks[digest], start = start, end
-        if (offset := known.get(digest)) is None:
+        blocks[digest] = start
+        start = end
+        offset = previous_blocks.get(digest)
+        if offset is None:
             delta.append(block)
-        elif delta and isinstance(last := delta[-1], tuple) and last[1] == offset:
-            delta[-1] = last[0], offset + len(block)
         else:
-            delta.append((offset, offset + len(block)))
+            _append_range(delta, offset, offset + len(block))
     return delta, blocks
+
+
+def _append_range(delta: ProjectionDelta, start: int, end: int) -> None:
+    """Add a range of the previous projection, merging it with the last one if they adjoin."""
+    if delta and isinstance(delta[-1], tuple):
+        last_start, last_end = delta[-1]
+        if last_end == start:
+            delta[-1] = (last_start, end)
+            return
+    delta.append((start, end))
 
 
 def _boundaries(value: memoryview, offset: int, depth: int) -> Iterator[int]:
@@ -120,14 +137,17 @@ def _boundaries(value: memoryview, offset: int, depth: int) -> Iterator[int]:
     if len(value) <= BLOCK_BYTES or not depth or value[0] not in _CONTAINERS:
         return
     header, width = _CONTAINERS[value[0]]
-    count = width * (int.from_bytes(value[1:header]) if header > 1 else value[0] & 0xF)
+    # A short container has its length in the low bits of the type byte.
+    length = int.from_bytes(value[1:header]) if header > 1 else value[0] & 0xF
+    count = width * length
     offset += header
-    # A map is laid out like an array of its keys and values.
+    # A map is laid out like an array of its keys and values, so decode both as an array (0xDD).
     for element in _decode_values(b"\xdd" + count.to_bytes(4) + value[header:]):
         size = len(element)
         if size > BLOCK_BYTES:
             yield offset
             yield from _boundaries(memoryview(element), offset, depth - 1)
         offset += size
+        # Cutting with a probability of size / BLOCK_BYTES gives blocks of that size on average.
         if size > BLOCK_BYTES or xxh3(memoryview(element)) % BLOCK_BYTES < size:
             yield offset

@@ -134,9 +134,14 @@ def expand_projection(projections: dict[int, bytes], state_machine: int, delta: 
     Raises:
         RemoteProtocolError: If the delta is malformed.
     """
-    previous, projection = projections.get(state_machine, b""), bytearray()
+    previous = projections.get(state_machine, b"")
+    projection = bytearray()
     for part in _decode_delta(delta):
-        projection += part if isinstance(part, bytes) else previous[part[0] : part[1]]
+        if isinstance(part, bytes):
+            projection += part
+        else:
+            start, end = part
+            projection += previous[start:end]
         if len(projection) > limits.SNAPSHOT_MAX:
             raise RemoteProtocolError("the projection exceeds the size limit")
     projections[state_machine] = bytes(projection)

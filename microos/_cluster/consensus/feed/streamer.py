@@ -40,6 +40,7 @@ from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId, SessionId, is_untrusted, registered_id
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.peer import DeferredResponder
+from microos._cluster.calls.streams import ItemSender
 from microos._cluster.consensus.feed.projections import ClientProjections
 from microos._cluster.consensus.feed.protocol import (
     BARRIER,
@@ -73,7 +74,14 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.raft.composite import CompositeStateMachine
-from microos.raft.entry import EntryKind, InitialCluster, RaftEntry, SnapshotMark, decode_command
+from microos.raft.entry import (
+    EntryKind,
+    InitialCluster,
+    LogCommand,
+    RaftEntry,
+    SnapshotMark,
+    decode_command,
+)
 from microos.raft.lineage import first_replaced, tenure_at
 from microos.raft.log import entry_size
 from microos.raft.state_machine import TypedStateMachine
@@ -117,6 +125,17 @@ class _StreamProgress(msgspec.Struct):
     batch_delay: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
 
 
+class _LogScan(msgspec.Struct):
+    """How far `StateStreamer._last_client_entry` has read a group's log."""
+
+    group: MemberGroup | None = None
+    scanned: Index = Index(0)
+    due: Index = Index(0)
+    """The last index that must be sent to clients without delay."""
+    delayed_bytes: int = 0
+    """The total size of the scanned entries after `due`."""
+
+
 class _SharedSnapshot:
     """A snapshot of the replicated state that is shared between concurrent streams."""
 
@@ -130,25 +149,23 @@ class StateStreamer:
     """Serves the clients and observers that follow this member."""
 
     def __init__(self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder) -> None:
-        local, calls, state_machines = parts.local, parts.transport.calls, parts.state_machines
-        self._registry = state_machines
+        self._registry = parts.state_machines
         self._access = parts.access
         self._gateway = parts.gateway
-        self._local = local
-        self._clock = local.runtime.clock
+        self._local = parts.local
+        self._clock = parts.local.runtime.clock
         self._failover_timeout = parts.transport.links.timeouts.failover
         self._log = log
         self._finder = finder
-        self._members_only = state_machines.members_only
+        self._members_only = parts.state_machines.members_only
         self._streams = CancelScopes()
         self._progress: dict[NodeId, _StreamProgress] = {}
         """The progress of each follower's newest stream."""
-        self._scan_cache: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
-        """The cache for `_last_client_entry`: the group, the last index scanned, the last index
-        that must be sent to clients, and the size in bytes of the entries after that index.
-        """
+        self._scan = _LogScan()
         self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
         """A weak reference to the latest snapshot, which lives while a stream is sending it."""
+
+        calls = parts.transport.calls
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve_inline(COMMIT, self._commit)
         calls.serve(IS_REPLACED, self._is_replaced)
@@ -172,6 +189,7 @@ class StateStreamer:
         commands = [group.guard.decode_forwarded(data, caller) for data in request.commands]
         stream = self._progress.get(caller)
         if stream is not None:
+            # The request acknowledges piggybacked entries, which the stream can now skip.
             stream.position = max(stream.position, min(request.applied, stream.piggybacked))
         respond = partial(self._respond, group, caller, request.applied, responder)
         # The commands need no deadline of their own, because the call is cancelled at its deadline.
@@ -195,16 +213,18 @@ class StateStreamer:
         index = self._last_client_entry(group)
         entries: tuple[RaftEntry, ...] = ()
         stream = self._progress.get(follower) if applied else None
-        first = group.consensus.raft.log.first_index
-        # Don't repeat entries that the stream is already delivering.
-        if stream is not None and max(stream.position, first - 1) <= applied < index:
-            entries = self._entries_after(group, applied)
-            stream.piggybacked = entries[-1].index
+        if stream is not None and applied < index:
+            is_in_memory = applied + 1 >= group.consensus.raft.log.first_index
+            # Don't repeat entries that the stream is already delivering.
+            if is_in_memory and stream.position <= applied:
+                entries = self._entries_after(group, applied)
+                stream.piggybacked = entries[-1].index
         if not entries or entries[-1].index < index:
-            self._flush(group, follower)
+            self._flush(group, follower)  # The follower has to wait for the stream.
         responder(encode(CommitResponse(index, outcome, entries)))
 
     async def _commit_untrusted(self, call: IncomingCall) -> bytes:
+        """Authorize an untrusted client's command, and commit it."""
         data, *others = decode_commit_request(call.body).commands
         if others:
             raise RejectedError("an untrusted client must send each command in its own request")
@@ -215,19 +235,24 @@ class StateStreamer:
             if session and session not in group.state_machines.sessions():
                 await group.barrier(call.deadline)  # It may have been opened on another member.
         if session and session not in group.state_machines.sessions():
+            # A command is never proposed in an unknown session, because another node could open a
+            # session with that ID before the command is applied.
             expired = group.state_machines.cached_result(session, command.sequence)
             return encode(CommitResponse(self._flush(group, call.caller), [expired or b""]))
         group.guard.check_untrusted(command, call.caller)
         if command.state_machine:
-            state_machine = next(
-                (m for m in self._registry.all if m.number == command.state_machine), None
-            )
-            if not isinstance(state_machine, TypedStateMachine):
-                self._access.reject(f"state machine {command.state_machine}", "it doesn't exist")
-            state_machine.authorize_encoded(command.body, self._access)
+            self._authorize(command)
         with on_behalf_of(None):
             result = await group.submit_for_another(data, call)
         return encode(CommitResponse(self._flush(group, call.caller), [result]))
+
+    def _authorize(self, command: LogCommand) -> None:
+        """Have a command's state machine check that the current actor may submit it."""
+        number = command.state_machine
+        state_machine = next((each for each in self._registry.all if each.number == number), None)
+        if not isinstance(state_machine, TypedStateMachine):
+            self._access.reject(f"state machine {number}", "it doesn't exist")
+        state_machine.authorize_encoded(command.body, self._access)
 
     async def _vacancy(self, call: IncomingCall) -> bytes:
         return encode(self._log.leads() and len(self._streams) < LEADER_STREAMS)
@@ -263,60 +288,82 @@ class StateStreamer:
         return encode(notice is not None and notice.epoch == follow.epoch)
 
     async def _feed(self, call: IncomingCall) -> bytes:
+        """Serve one follower's stream: decide where it starts, and then keep it going."""
         if call.streams is None:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
         follow = decode_feed_request(call.body)
-        projections = (
-            ClientProjections(self._registry, self._access) if is_untrusted(call.caller) else None
-        )
-        if projections is not None and follow.needs_all:
-            raise UnauthorizedError("only members may receive a full snapshot")
+        projections = None
+        if is_untrusted(call.caller):
+            if follow.needs_all:
+                raise UnauthorizedError("only members may receive a full snapshot")
+            projections = ClientProjections(self._registry, self._access)
         group = await self._log.wait_member(self._clock.now() + self._failover_timeout)
         if follow.needs_all:
             # The joining node's Raft log must include any entries that it previously acknowledged.
             await group.barrier(self._clock.now() + self._failover_timeout)
-        replaced = await self._check_history(group, follow)
-        can_resume = replaced is None and tenure_at(group.state_machines.tenures, follow.index)
-        position = follow.index if can_resume and not follow.needs_snapshot else Index(0)
+        notice = await self._check_history(group, follow)
+        is_in_history = notice is None and tenure_at(group.state_machines.tenures, follow.index)
+        # A stream at position 0 starts with a snapshot.
+        position = follow.index if is_in_history and not follow.needs_snapshot else Index(0)
         results = call.streams.results
         with self._open_stream(registered_id(call.caller)):
-            if replaced is not None:
-                await results.send(encode(replaced))
+            if notice is not None:
+                await results.send(encode(notice))
             elif follow.needs_all:
-                for chunk in self._full_snapshot(group):
-                    await results.send(encode(chunk))
-                results.end()
-                await results.wait_arrived()
+                await self._send_full_snapshot(group, results)
                 return b""
-            stream = self._progress[call.caller] = _StreamProgress(position)
-            readers = group.consensus.storage.snapshots.readers
-            if projections is None:
-                readers[results] = lambda: Index(max(stream.position, stream.snapshot) + 1)
-            try:
-                while True:
-                    leader = await self._wait_leader(group)
-                    if projections is None:
-                        messages = self._next(group, stream.position, leader)
-                    else:
-                        client = await self._gateway.authenticate(call)
-                        messages = self._next_projections(group, projections, client, leader)
-                    # A batch can span several messages.
-                    stream.wanted = group.state_machines.applied
-                    for message, after in messages:
-                        if isinstance(message, FeedSnapshotChunk):
-                            stream.snapshot = message.index
-                        await results.send(encode(message))
-                        stream.position = after
-                    if projections is None:
-                        await self._wait_batch(group, stream, leader)
-                    else:
-                        await self._wait_projection_batch(group, stream, projections)
-                    await self._wait_due(group, stream, leader)
-            finally:
-                readers.pop(results, None)
-                if self._progress.get(call.caller) is stream:
-                    del self._progress[call.caller]
+            await self._keep_streaming(group, call, results, position, projections)
         return b""
+
+    async def _send_full_snapshot(self, group: MemberGroup, results: ItemSender) -> None:
+        for chunk in self._full_snapshot(group):
+            await results.send(encode(chunk))
+        results.end()
+        await results.wait_arrived()
+
+    async def _keep_streaming(
+        self,
+        group: MemberGroup,
+        call: IncomingCall,
+        results: ItemSender,
+        position: Index,
+        projections: ClientProjections | None,
+    ) -> None:
+        """Send everything after `position`, batch by batch, until cancelled or leaderless.
+
+        Args:
+            projections: What has been sent to an untrusted client, or None for any other follower.
+        """
+        stream = self._progress[call.caller] = _StreamProgress(position)
+        readers = group.consensus.storage.snapshots.readers
+        if projections is None:
+            # Keep compaction from discarding the entries that this stream has yet to send.
+            readers[results] = lambda: Index(max(stream.position, stream.snapshot) + 1)
+        try:
+            while True:
+                leader = await self._wait_leader(group)
+                if projections is None:
+                    messages = self._next(group, stream.position, leader)
+                else:
+                    client = await self._gateway.authenticate(call)
+                    messages = self._next_projections(group, projections, client, leader)
+                # A batch can span several messages, none of which must wait for the next batch.
+                stream.wanted = group.state_machines.applied
+                for message, position_after in messages:
+                    if isinstance(message, FeedSnapshotChunk):
+                        stream.snapshot = message.index
+                    await results.send(encode(message))
+                    stream.position = position_after
+                if projections is None:
+                    await self._wait_batch(group, stream, leader)
+                else:
+                    await self._wait_projection_batch(group, stream, projections)
+                await self._wait_due(group, stream, leader)
+        finally:
+            readers.pop(results, None)
+            # The follower may already have opened a newer stream.
+            if self._progress.get(call.caller) is stream:
+                del self._progress[call.caller]
 
     async def _check_history(
         self, group: MemberGroup, follow: FeedRequest
@@ -331,7 +378,8 @@ class StateStreamer:
         # The follower only applies committed entries. After a read barrier, this member has all of
         # those too, unless the cluster has lost them.
         await group.barrier(self._clock.now() + self._failover_timeout)
-        state_machines, cluster = group.state_machines, self._local.cluster_id
+        state_machines = group.state_machines
+        cluster = self._local.cluster_id
         if self._includes(state_machines, follow):
             return None
         if follow.cluster != cluster:
@@ -399,8 +447,10 @@ class StateStreamer:
             return self._last_client_entry(group) > index or group.leader != leader
 
         await wait_until(lambda: group.state_machines.applied != position or group.leader != leader)
+        # Members-only entries wait for one that concerns clients.
         with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
             await wait_until(lambda: has_news_after(position))
+        # Give the follower's next command time to acknowledge the entries in a response.
         if stream.piggybacked > position:
             with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
                 await wait_until(lambda: has_news_after(stream.piggybacked))
@@ -442,8 +492,8 @@ class StateStreamer:
             yield message, snapshot.index
 
     def _entries_after(self, group: MemberGroup, position: Index) -> tuple[RaftEntry, ...]:
-        log, applied = group.consensus.raft.log, group.state_machines.applied
-        entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
+        log = group.consensus.raft.log
+        entries = log.slice(Index(position + 1), group.state_machines.applied, bytes_max=FEED_BYTES)
         return tuple(map(self._for_client, entries))
 
     def _full_snapshot(self, group: MemberGroup) -> Iterator[FeedSnapshotChunk]:
@@ -459,27 +509,32 @@ class StateStreamer:
     def _chunks(
         self, snapshot: _SharedSnapshot, mark: SnapshotMark | None = None
     ) -> Iterator[FeedSnapshotChunk]:
-        cluster, epoch, index = self._local.cluster_id, snapshot.epoch, snapshot.index
+        cluster = self._local.cluster_id
+        epoch = snapshot.epoch
+        index = snapshot.index
         *chunks, last = snapshot.chunks
         for data in chunks:
-            yield FeedSnapshotChunk(cluster, epoch, index, data, False)
-        yield FeedSnapshotChunk(cluster, epoch, index, last, True, mark)
+            yield FeedSnapshotChunk(cluster, epoch, index, data, is_last=False)
+        yield FeedSnapshotChunk(cluster, epoch, index, last, is_last=True, mark=mark)
 
     def _last_client_entry(self, group: MemberGroup) -> Index:
         """Return the index of the last applied entry that must be sent to clients without delay."""
-        log, applied = group.consensus.raft.log, group.state_machines.applied
-        searched, last, newest, size = self._scan_cache
-        if searched is not group or last + 1 < log.first_index:
-            last = newest = Index(log.first_index - 1)  # Earlier entries are no longer in memory.
-            size = 0
-        if last < applied:
-            for entry in log.slice(Index(last + 1), applied):
-                size += entry_size(entry)
-                if self._concerns_clients(entry) or size >= FEED_WAIT_BYTES:
-                    newest, size = entry.index, 0
-            last = applied
-        self._scan_cache = group, last, newest, size
-        return newest
+        log = group.consensus.raft.log
+        applied = group.state_machines.applied
+        # This runs for every stream after every commit, so it continues from the previous call.
+        scan = self._scan
+        if scan.group is not group or scan.scanned + 1 < log.first_index:
+            # Earlier entries are no longer in memory, so assume that they concern clients.
+            compacted = Index(log.first_index - 1)
+            scan = self._scan = _LogScan(group, scanned=compacted, due=compacted)
+        if scan.scanned < applied:
+            for entry in log.slice(Index(scan.scanned + 1), applied):
+                scan.delayed_bytes += entry_size(entry)
+                if self._concerns_clients(entry) or scan.delayed_bytes >= FEED_WAIT_BYTES:
+                    scan.due = entry.index
+                    scan.delayed_bytes = 0
+            scan.scanned = applied
+        return scan.due
 
     def _concerns_clients(self, entry: RaftEntry) -> bool:
         # The first element of an encoded `LogCommand` is the state machine number.

@@ -22,6 +22,7 @@ from microos.raft.autopilot import (
     common_cluster_version,
     next_action,
 )
+from microos.raft.composite import SYSTEM
 from microos.raft.entry import ConfigurationChange, LogCommand
 from microos.raft.health import MemberHealth
 from microos.raft.sessions import RaiseClusterVersion
@@ -73,31 +74,29 @@ class AutopilotDriver:
             case None if not view.pending and view.own_term_committed:
                 cluster_version = common_cluster_version(view.configuration, view.members)
                 if cluster_version > self.consensus.cluster_version:
+                    body = encode(RaiseClusterVersion(cluster_version))
                     self.consensus.requests.propose_as_leader(
-                        LogCommand(0, 0, 0, 0, encode(RaiseClusterVersion(cluster_version)))
+                        LogCommand(SYSTEM, session=0, sequence=0, acknowledged=0, body=body)
                     )
         return view.pending or change is not None
 
     def _view(self) -> AutopilotInput:
-        now, raft = self.clock.now(), self.consensus.raft
-        configuration, leadership = raft.configuration, raft.leadership
+        """Collect what the autopilot needs to know, and note since when a majority responds."""
+        now = self.clock.now()
+        raft = self.consensus.raft
+        configuration = raft.configuration
+        leadership = raft.leadership
         assert leadership is not None
-        progress = {
-            node_id: ReplicationStatus(
-                follower.match,
-                now - heard < self.settings.election_timeout_max,
-                heard,
-            )
-            for node_id, follower in leadership.replication.progress.items()
-            if (heard := self.consensus.inbox.last_contact(node_id)) is not None
-        }
-        responsive = [
-            node_id
-            for node_id in configuration.voters
-            if node_id == self.node_id or (node_id in progress and progress[node_id].recent_active)
-        ]
-        healthy = 2 * len(responsive) > len(configuration.voters)
-        if not healthy:
+        progress: dict[NodeId, ReplicationStatus] = {}
+        for node_id, follower in leadership.replication.progress.items():
+            last_contact = self.consensus.inbox.last_contact(node_id)
+            if last_contact is not None:
+                is_active = now - last_contact < self.settings.election_timeout_max
+                progress[node_id] = ReplicationStatus(follower.match, is_active, last_contact)
+        active = {node_id for node_id, status in progress.items() if status.recent_active}
+        responsive_voters = {self.node_id, *active}.intersection(configuration.voters)
+        has_majority = 2 * len(responsive_voters) > len(configuration.voters)
+        if not has_majority:
             self._healthy_since = None
         elif self._healthy_since is None:
             self._healthy_since = now

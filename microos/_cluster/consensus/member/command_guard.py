@@ -8,7 +8,7 @@ from microos._base import limits
 from microos._base.types import NodeId, SessionId, registered_id
 from microos._cluster.runtime import Runtime
 from microos.errors import OverloadedError, RejectedError, RemoteProtocolError, UnauthorizedError
-from microos.raft.composite import CompositeStateMachine
+from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.entry import LogCommand, decode_command
 from microos.raft.messages import ProposeRequest
 from microos.raft.sessions import CloseSessions, OpenSession, decode_system_command, is_reserved
@@ -48,11 +48,11 @@ class CommandGuard:
             )
         if self._on_foreign is None:
             return message
-        own = tuple(data for data in message.data if self._may_propose(data, sender))
-        if len(own) < len(message.data):
-            self._counters["raft.foreign_sessions"] += len(message.data) - len(own)
+        allowed = tuple(data for data in message.data if self._may_propose(data, sender))
+        if len(allowed) < len(message.data):
+            self._counters["raft.foreign_sessions"] += len(message.data) - len(allowed)
             self._on_foreign(sender)
-        return ProposeRequest(message.term, own)
+        return ProposeRequest(message.term, allowed)
 
     def decode_forwarded(self, data: bytes, sender: NodeId) -> LogCommand:
         """Decode a command that another node has forwarded for submission.
@@ -76,25 +76,30 @@ class CommandGuard:
 
         The command's own session must be known, because future session IDs are easy to predict.
         """
-        known = self._state_machines.sessions()
-        owners = [known[SessionId(command.session)].node_id] if command.session else []
-        if not command.state_machine:
+        sessions = self._state_machines.sessions()
+        # Collect the owner of every session that the command uses, opens or closes.
+        owners: set[NodeId] = set()
+        if command.session:
+            owners.add(sessions[SessionId(command.session)].node_id)
+        if command.state_machine == SYSTEM:
             match decode_system_command(command.body):
                 case OpenSession(node_id=node_id):
-                    owners.append(node_id)
-                    machine_id = registered_id(client)
-                    held = sum(registered_id(each.node_id) == machine_id for each in known.values())
-                    if held >= limits.CLIENT_SESSIONS_MAX:
-                        raise OverloadedError(
-                            f"this machine has reached its limit of {held} sessions; try again "
-                            "later"
-                        )
-                case CloseSessions(closed) if all(session in known for session in closed):
-                    owners += [known[session].node_id for session in closed]
+                    self._check_session_limit(registered_id(client))
+                    owners.add(node_id)
+                case CloseSessions(closed) if all(session in sessions for session in closed):
+                    owners.update(sessions[session].node_id for session in closed)
                 case _:
-                    owners.clear()
-        if set(owners) != {client}:
+                    owners.clear()  # Any other system command is denied.
+        if owners != {client}:
             raise UnauthorizedError("a client may only submit commands in its own sessions")
+
+    def _check_session_limit(self, machine_id: NodeId) -> None:
+        sessions = self._state_machines.sessions().values()
+        held = sum(1 for session in sessions if registered_id(session.node_id) == machine_id)
+        if held >= limits.CLIENT_SESSIONS_MAX:
+            raise OverloadedError(
+                f"this machine has reached its limit of {held} sessions; try again later"
+            )
 
     def _may_propose(self, data: bytes, sender: NodeId) -> bool:
         """Return whether a command's session belongs to the sender or to a client or observer.
@@ -103,14 +108,17 @@ class CommandGuard:
         Raft configuration while it is still waiting for disk space to create its log.
         """
         command = decode_command(data)
-        sessions, owners = [SessionId(command.session)], []
-        if not command.state_machine:
+        session_ids = [SessionId(command.session)]
+        owners: list[NodeId] = []
+        if command.state_machine == SYSTEM:
             match decode_system_command(command.body):
                 case OpenSession(node_id=node_id):
                     owners.append(node_id)
                 case CloseSessions(closed):
-                    sessions += closed
-        known = self._state_machines.sessions()
-        owners += [known[session].node_id for session in sessions if session in known]
-        group = self._state_machines.configuration.members()
-        return all(o == sender or o not in group or self._lacks_log(o) for o in owners)
+                    session_ids += closed
+        sessions = self._state_machines.sessions()
+        owners += [sessions[each].node_id for each in session_ids if each in sessions]
+        members = self._state_machines.configuration.members()
+        return all(
+            owner == sender or owner not in members or self._lacks_log(owner) for owner in owners
+        )

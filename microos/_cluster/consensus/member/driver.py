@@ -131,8 +131,9 @@ class RaftDriver:
         self._on_event = on_event
         self._on_diagnostic = on_diagnostic
 
-        self._last_sent: tuple[Message | None, bytes] = None, b""
-        """The most recently sent message, and its frame."""
+        self._last_message: Message | None = None
+        self._last_frame = b""
+        """The encoding of `_last_message`."""
         self._announcements: dict[NodeId, AppendRequest] = {}
         """For each follower, a deferred empty `AppendRequest` that carries the commit index."""
         self._delayed: dict[NodeId, AppendRequest] = {}
@@ -169,7 +170,8 @@ class RaftDriver:
             self.inbox.receive(body, sender)
         finally:
             self._is_awake = False
-            self._is_readers_turn |= self._is_turn_due and not was_due
+            if self._is_turn_due and not was_due:
+                self._is_readers_turn = True
 
     def end_of_frames(self) -> None:
         """Run the turn that a link's frames have made necessary, without a task switch."""
@@ -278,6 +280,7 @@ class RaftDriver:
             self._nursery = nursery
             self.storage.snapshots.attach(nursery, self._schedule_turn)
             nursery.start_soon(self._alarm.run)
+            # `_work` explains why there are two workers.
             nursery.start_soon(self._work)
             nursery.start_soon(self._work)
             self._context = copy_context()
@@ -310,6 +313,8 @@ class RaftDriver:
                     self._end(error)
                 self._is_writing = False
             elif self._announcements:
+                # The callers that were just woken may submit entries that carry the commit index,
+                # which would make the announcements unnecessary.
                 self._has_woken_callers = False
                 for _ in range(CALLER_STEPS):
                     await trio.lowlevel.checkpoint()
@@ -346,7 +351,8 @@ class RaftDriver:
 
     def announce(self) -> None:
         """Send the commit index to followers that haven't already received it with new entries."""
-        announcements, self._announcements = self._announcements, {}
+        announcements = self._announcements
+        self._announcements = {}
         for node_id, message in announcements.items():
             self._dispatch(node_id, message)
 
@@ -367,7 +373,8 @@ class RaftDriver:
         self._arrived.clear()
         if now >= self._delayed_until:
             self._announcements |= self._delayed
-            self._delayed, self._delayed_until = {}, inf
+            self._delayed = {}
+            self._delayed_until = inf
 
     @property
     def deadline(self) -> float:
@@ -375,20 +382,23 @@ class RaftDriver:
         return self.requests.next_retry(min(self.raft.deadline, self._delayed_until))
 
     def _perform(self, effects: RaftEffects) -> None:
+        """Carry out a turn's effects, holding back messages that only announce the commit index."""
         if effects.persist is not None:
             self._persist(effects.persist)
         announcements = {}
         for node_id, message in effects.messages:
             if isinstance(message, AppendRequest):
-                self._delayed.pop(node_id, None)
+                self._delayed.pop(node_id, None)  # This message supersedes it.
                 # Backtracking appends carry no commit index and must not be deferred, because the
                 # leader is waiting for the response.
-                if effects.committed and message.commit and not message.entries:
+                only_announces = message.commit and not message.entries
+                if effects.committed and only_announces:
                     announcements[node_id] = message
                     continue
                 self._announcements.pop(node_id, None)
             self._dispatch(node_id, message)
         if effects.committed:
+            # Only applying the entries reveals whether other nodes may be waiting for them.
             is_private = self._apply(effects.committed)
             for node_id, message in announcements.items():
                 self._defer(node_id, message, is_private)
@@ -400,13 +410,15 @@ class RaftDriver:
             self._on_diagnostic(diagnostic)
 
     def _defer(self, node_id: NodeId, announcement: AppendRequest, is_private: bool) -> None:
+        """Queue an announcement, with a longer delay if the follower can't be waiting for it."""
         now = self._clock.now()
-        if (
+        is_urgent = (
             not is_private
             or announcement.commit > self._state_machines.applied  # It also covers unknown entries.
             or node_id in self._announcements
             or self.inbox.has_proposed(node_id, since=now - self.raft.election_timeout)
-        ):
+        )
+        if is_urgent:
             self._announcements[node_id] = announcement
         else:
             if not self._delayed:  # Under a steady load, this keeps the timer from ever expiring.
@@ -430,9 +442,10 @@ class RaftDriver:
             self._nursery.start_soon(self._transfer, node_id, message)
             return
         # Cache the encoding, because followers are often sent identical messages.
-        if message != self._last_sent[0]:
-            self._last_sent = message, pack_for_epoch(self._state_machines.epoch, encode(message))
-        if not self._send(node_id, Channel.RAFT, self._last_sent[1]):
+        if message != self._last_message:
+            self._last_frame = pack_for_epoch(self._state_machines.epoch, encode(message))
+            self._last_message = message
+        if not self._send(node_id, Channel.RAFT, self._last_frame):
             self.inbox.post(PeerUnreachable(node_id))
 
     async def _transfer(self, node_id: NodeId, message: InstallSnapshot) -> None:
@@ -451,6 +464,7 @@ class RaftDriver:
             for state_machine, event in done.events:
                 self._on_event(state_machine, event)
             if self._state_machines.cluster_version > CLUSTER_VERSION:
+                # This release could misread the following entries, so the member stops here.
                 self._check_cluster_version()
                 return False
         self.inbox.deliver(EntriesApplied(entries[-1].index))

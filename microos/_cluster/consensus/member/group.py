@@ -67,8 +67,9 @@ class MemberGroup:
         caught_up: trio.Event,
         sessions: SessionManager | None = None,
     ) -> None:
-        local, send = parts.local, parts.transport.links.send
-        runtime, settings = local.runtime, local.settings.raft
+        local = parts.local
+        runtime = local.runtime
+        settings = local.settings.raft
         self._parts = parts
         self._caught_up = caught_up
         self._clock = runtime.clock
@@ -78,11 +79,12 @@ class MemberGroup:
         self._failover_timeout = parts.transport.links.timeouts.failover
         self.freshness = Freshness(runtime.clock, CONFIRMATION_AGE, self._failover_timeout)
         self._leader_changed = trio.Event()
+        # The driver sends snapshots through this object, so it can only be created afterwards.
         self.snapshots = SnapshotTransfers(
             clock=runtime.clock,
             random=runtime.random("snapshots"),
             disk=runtime.disk,
-            send=send,
+            send=parts.transport.links.send,
             on_arrived=lambda snapshot: self.consensus.arrived(snapshot),
             is_leader=lambda node: node == self.leader,
         )
@@ -105,7 +107,9 @@ class MemberGroup:
         )
 
     def _create_consensus(self, log: OpenLog) -> RaftDriver:
-        parts, runtime, settings = self._parts, self._parts.local.runtime, self._settings
+        parts = self._parts
+        runtime = self._parts.local.runtime
+        settings = self._settings
         raft = _restore_core(parts.local, log, self.state_machines)
         storage = RaftStorage(
             runtime,
@@ -263,6 +267,7 @@ class MemberGroup:
             self._leader_changed.set()
             self.sessions.notify()
             self._autopilot.notify()
+        # Configuration changes in the backlog are old news.
         if self._caught_up.is_set() or not isinstance(diagnostic, ConfigurationChanged):
             self._parts.telemetry.emit("raft", diagnostic)
 
@@ -276,22 +281,30 @@ class MemberGroup:
             parts.telemetry.emit("node", DiskWritable())
 
     def _explain_unavailability(self, leader: NodeId | None, configuration: Configuration) -> str:
-        members, other = self._parts.members, leader if leader != self._node else None
+        members = self._parts.members
         raft = self.consensus.raft
-        if other and (self.snapshots.received or raft.leader_commit > raft.log.last_index):
-            name = members.address_book.name_of(other)
+        if leader == self._node:
+            leader = None  # A leader that can't commit is waiting for the other voters.
+        is_behind = self.snapshots.received > 0 or raft.leader_commit > raft.log.last_index
+        if leader and is_behind:
+            name = members.address_book.name_of(leader)
             return f"this node is catching up with leader {name}; {SLOW_LINK}"
-        views = members.adverts.group()
-        return explain_unavailability(other, configuration, members.all(), views, members.former)
+        health = members.adverts.group()
+        return explain_unavailability(leader, configuration, members.all(), health, members.former)
 
     def _foreign_command(self, sender: NodeId) -> None:
         name = self._parts.members.address_book.name_of(sender)
         reason = "the node submitted a command using another node's session"
-        self._parts.denials.report(AccessDenied("cluster.session", "", name, reason, True))
+        self._parts.denials.report(AccessDenied("cluster.session", "", name, reason, enforced=True))
 
 
 def _restore_core(local: LocalNode, log: OpenLog, state_machines: CompositeStateMachine) -> Raft:
-    now, settings = local.runtime.clock.now(), local.settings.raft
+    now = local.runtime.clock.now()
+    settings = local.settings.raft
+    grant_after = -inf
+    if log.hard_state.term > 1:
+        # A restarted voter must honor any leader lease or vote that it granted before the restart.
+        grant_after = now + settings.election_timeout_max / 2
     return Raft(
         local.node_id,
         log.log,
@@ -301,6 +314,5 @@ def _restore_core(local: LocalNode, log: OpenLog, state_machines: CompositeState
         random=local.runtime.random("raft"),
         now=now,
         boot=local.boot,
-        # A restarted voter must honor any leader lease or vote that it granted before the restart.
-        grant_after=now + settings.election_timeout_max / 2 if log.hard_state.term > 1 else -inf,
+        grant_after=grant_after,
     )

@@ -57,9 +57,7 @@ class RaftInbox:
             return
         message = decode_message(data)
         if sender not in self._heard:
-            group = self._state_machines.configuration.members()
-            self._heard = {node_id: at for node_id, at in self._heard.items() if node_id in group}
-            self._proposed = {n: at for n, at in self._proposed.items() if n in group}
+            self._forget_former_members()  # Otherwise the tables would grow with every new ID.
         now = self._heard[sender] = self._clock.now()
         if isinstance(message, ProposeRequest):
             message = self._guard.filter_proposal(message, sender)
@@ -67,9 +65,17 @@ class RaftInbox:
         if isinstance(message, InstallSnapshot):
             return  # `RaftDriver` enqueues this message once the snapshot transfer is complete.
         if isinstance(message, HeartbeatResponse | AppendResponse):
+            # Many responses have no effects, and then need no turn.
             self.deliver(message, sender)
         else:
             self.post(message, sender)
+
+    def _forget_former_members(self) -> None:
+        members = self._state_machines.configuration.members()
+        self._heard = {node_id: at for node_id, at in self._heard.items() if node_id in members}
+        self._proposed = {
+            node_id: at for node_id, at in self._proposed.items() if node_id in members
+        }
 
     def deliver(self, item: Event, sender: NodeId = LOCAL_SENDER) -> None:
         """Pass an event directly to the core if possible, scheduling a turn only if it's needed."""
@@ -82,7 +88,7 @@ class RaftInbox:
 
     def post(self, item: Event, sender: NodeId = LOCAL_SENDER) -> None:
         """Queue an event for the next turn. A full inbox drops messages, which Raft retransmits."""
-        if sender and len(self._queue) >= limits.INBOX:
+        if sender != LOCAL_SENDER and len(self._queue) >= limits.INBOX:
             self._drops += 1
             return
         self._queue.append((item, sender))

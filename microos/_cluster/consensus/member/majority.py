@@ -15,6 +15,8 @@ from microos.raft.entry import Configuration
 from microos.raft.health import MemberHealth
 from microos.raft.quorum import failure_tolerance
 
+_Directory = dict[NodeId, GossipMember | SavedMember]
+
 
 def explain_unavailability(
     leader: NodeId | None,
@@ -29,50 +31,65 @@ def explain_unavailability(
         group: The autopilot's view of the members.
         former: The member list that this node saved before it restarted.
     """
-    known: dict[NodeId, GossipMember | SavedMember] = {member.node_id: member for member in former}
-    known |= {member.node_id: member for member in members if member.name}
+    directory: _Directory = {member.node_id: member for member in former}
+    directory |= {member.node_id: member for member in members if member.name}
     if leader:
-        return f"leader {known[leader].name if leader in known else leader} has not responded"
+        name = directory[leader].name if leader in directory else leader
+        return f"leader {name} has not responded"
     if not configuration.voters:
         return (
             "this node has not been added to the Raft group yet; if this persists, run `microos "
             "status` on the other nodes to find the cause"
         )
     voters = all_voters(configuration)
-    alive = [node_id for node_id, view in group.items() if view.state in ("alive", "suspect")]
-    able = [node_id for node_id in alive if group[node_id].writable]
-    if failure_tolerance(configuration, able) >= 0:
+    alive = [node_id for node_id, health in group.items() if health.state in ("alive", "suspect")]
+    writable = [node_id for node_id in alive if group[node_id].writable]
+    if failure_tolerance(configuration, writable) >= 0:
         return f"waiting for a majority of the {len(voters)} voters to respond"
 
-    def describe(nodes: Sequence[NodeId]) -> str:
-        descriptions = []
-        for node_id in nodes:
-            text = (
-                f"{known[node_id].name} ({known[node_id].address})" if node_id in known else node_id
-            )
-            descriptions.append(f"{text}, whose disk is full" if node_id in alive else text)
-        return "; ".join(descriptions)
-
-    missing = [node_id for node_id in voters if node_id not in able]
-    # A process that restarts without its data rejoins as a new member under the same name.
-    names = {member.name for member in members if member.state is MemberState.ALIVE}
-    replaced = [
-        node_id
-        for node_id in missing
-        if node_id not in alive and node_id in known and known[node_id].name in names
-    ]
+    missing = [node_id for node_id in voters if node_id not in writable]
+    replaced = _restarted_without_data(missing, alive, members, directory)
     if failure_tolerance(configuration, set(voters) - set(replaced)) < 0:
         return (
             f"quorum lost: {len(replaced)} of {len(voters)} voters restarted without their data: "
-            f"{describe(replaced)}. Stop this node and run `microos-node recover`"
+            f"{_describe(replaced, alive, directory)}. Stop this node and run "
+            "`microos-node recover`"
         )
-    is_scaled_in = any(
-        node_id in group and group[node_id].state == "stopped" for node_id in missing
-    )
     return (
-        f"no quorum: {len(missing)} of {len(voters)} voters are unavailable: {describe(missing)}. "
+        f"no quorum: {len(missing)} of {len(voters)} voters are unavailable: "
+        f"{_describe(missing, alive, directory)}. {_advice(missing, group)}"
+    )
+
+
+def _restarted_without_data(
+    missing: Sequence[NodeId],
+    alive: Sequence[NodeId],
+    members: Sequence[GossipMember],
+    directory: _Directory,
+) -> list[NodeId]:
+    """Return the voters that have rejoined as new members, which keep only their name."""
+    names_in_use = {member.name for member in members if member.state is MemberState.ALIVE}
+    gone = [node_id for node_id in missing if node_id not in alive and node_id in directory]
+    return [node_id for node_id in gone if directory[node_id].name in names_in_use]
+
+
+def _describe(unavailable: Sequence[NodeId], alive: Sequence[NodeId], directory: _Directory) -> str:
+    descriptions = []
+    for node_id in unavailable:
+        member = directory.get(node_id)
+        description = node_id if member is None else f"{member.name} ({member.address})"
+        if node_id in alive:  # A running voter is unavailable only if it can't write.
+            description += ", whose disk is full"
+        descriptions.append(description)
+    return "; ".join(descriptions)
+
+
+def _advice(missing: Sequence[NodeId], group: Mapping[NodeId, MemberHealth]) -> str:
+    advice = (
         "Restart them or restore network connectivity; if their addresses have changed, add one "
         "of the new addresses to the seeds; if their disks are lost, see `microos-node recover "
         "--help`"
-        + ("; to scale in, start them and remove each with `microos leave`" if is_scaled_in else "")
     )
+    if any(node_id in group and group[node_id].state == "stopped" for node_id in missing):
+        advice += "; to scale in, start them and remove each with `microos leave`"
+    return advice

@@ -51,8 +51,15 @@ class PendingCommands:
     """
 
     __slots__ = (
-        *("deadline", "done", "has_local_caller", "is_overloaded", "is_sent"),
-        *("keys", "results", "retry_at", "unapplied"),
+        "deadline",
+        "done",
+        "has_local_caller",
+        "is_overloaded",
+        "is_sent",
+        "keys",
+        "results",
+        "retry_at",
+        "unapplied",
     )
 
     def __init__(
@@ -246,21 +253,31 @@ class RaftRequests:
         """Propose all new commands and all commands due for a retry in a single batch."""
         if not (self._admitted or self._queued):
             return
-        for pending in [each for each in (*self._admitted, *self._queued) if each.deadline <= now]:
-            self._fail(pending)
+        for pending in (*self._admitted, *self._queued):  # A copy, because `_fail` removes them.
+            if pending.deadline <= now:
+                self._fail(pending)
         self._admit()
         due = [pending for pending in self._admitted if pending.retry_at <= now]
         if not due:
             return
-        outcome = self._raft.propose([data for p in due for data in p.unapplied.values()], now)
-        dropped = outcome.reason if isinstance(outcome, ProposalDropped) else ""
-        wait = self._raft.election_timeout * (0.125 if dropped else 1.0)
+        commands: list[bytes] = []
         for pending in due:
-            pending.retry_at = now + wait
-            pending.is_sent |= not dropped
-            pending.is_overloaded = dropped == "uncommitted"
+            commands += pending.unapplied.values()
+        outcome = self._raft.propose(commands, now)
+        if isinstance(outcome, ProposalDropped):
+            # Nothing has left this node, so it is cheap to try again soon.
+            for pending in due:
+                pending.retry_at = now + self._raft.election_timeout / 8
+                pending.is_overloaded = outcome.reason == "uncommitted"
+            return
+        retry_at = now + self._raft.election_timeout
+        for pending in due:
+            pending.retry_at = retry_at
+            pending.is_sent = True  # From now on, a timeout leaves the outcome uncertain.
+            pending.is_overloaded = False
 
     def _admit(self) -> None:
+        """Admit queued commands, oldest first, for as long as there is room."""
         by_key = self._by_key
         while self._queued:
             pending = next(iter(self._queued))
@@ -278,11 +295,13 @@ class RaftRequests:
     def _fail(self, pending: PendingCommands) -> None:
         if pending in self._admitted or pending in self._queued:
             error = self._failure(pending)
-            self._queue_timeouts += error.reason == "pending"
+            if error.reason == "pending":
+                self._queue_timeouts += 1
             self.remove(pending)
             pending.done(error)
 
     def _failure(self, pending: PendingCommands) -> MicroosError:
+        """Return the error for abandoned commands, which tells whether they may still commit."""
         # A snapshot can reveal a result before the command has been proposed here.
         if pending.is_sent or pending.results:
             return UncertainError(
@@ -351,11 +370,9 @@ class RaftRequests:
     def complete_restored(self) -> None:
         """Complete the commands whose entries are covered by a received snapshot."""
         for session, sequence in list(self._by_key):
-            result = (
-                self._state_machines.cached_result(SessionId(session), sequence)
-                if session
-                else None
-            )
+            if not session:
+                continue  # Only sessions keep results.
+            result = self._state_machines.cached_result(SessionId(session), sequence)
             if result is not None:
                 self.record_result((session, sequence), result)
         self.complete_commands()

@@ -125,6 +125,8 @@ class MemberRole(RaftRole):
             left_at = await wait(group)
             nursery.cancel_scope.cancel()
 
+        # The block ends with the epoch, when this node must become an observer, or when the storage
+        # fails and `group.run` returns.
         async with trio.open_nursery() as nursery:
             epochs.begin(nursery.cancel_scope)
             nursery.start_soon(leave_after, self._wait_until_no_vacancy)
@@ -135,21 +137,27 @@ class MemberRole(RaftRole):
             await group.run()
             nursery.cancel_scope.cancel()
         open_next = epochs.open_next
-        if open_next is None:
-            return None if left_at is None else await self._observe(group, left_at)
+        if open_next is not None:
+            await self._end_epoch(group)
+            return await self._open(open_next)
+        if left_at is not None:
+            return await self._observe(group, left_at)
+        return None
+
+    async def _end_epoch(self, group: MemberGroup) -> None:
         # Wake blocked tasks, so that they wait for the next epoch instead.
         self._log.caught_up.set()
         self._use(None)
         self._current.joined = trio.Event()
         self._current.caught_up = trio.Event()
-        epochs.ended.set()
+        self._epochs.ended.set()
         await self._streamer.end()
         group.sessions.end()  # Sessions don't carry over to the next epoch.
         await group.consensus.end()
-        return await self._open(open_next)
 
     def _enter_group(self, log: OpenLog, state_machines: CompositeStateMachine) -> MemberGroup:
-        identity, earlier = self._local.files.identity, self._log.group
+        identity = self._local.files.identity
+        earlier = self._log.group
         if earlier is None:
             self._telemetry.emit("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
         self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
@@ -160,6 +168,7 @@ class MemberRole(RaftRole):
         )
         if isinstance(earlier, ClientGroup):
             earlier.end()
+        # Replaying the log emitted no events, so the features must reread their state.
         for state_machine in self._parts.state_machines.all:
             self._parts.state_machines.dispatch(
                 state_machine.number, StateMachineRestored(state_machines.applied)
@@ -174,13 +183,14 @@ class MemberRole(RaftRole):
             configuration = group.state_machines.configuration
             if group.consensus.has_active_leader and self._local.node_id in configuration.members():
                 continue
-            able = self._members.with_log()
+            candidates = self._members.with_log()
             # Prefer querying a voter, so that a faulty non-voter can't evict other nodes from the
             # Raft group.
-            able = [node_id for node_id in able if node_id in all_voters(configuration)] or able
-            if not able:
+            voters = [node_id for node_id in candidates if node_id in all_voters(configuration)]
+            if not candidates:
                 continue
-            member, deadline = self._random.choice(able), self._clock.now() + VACANCY_TIMEOUT
+            member = self._random.choice(voters or candidates)
+            deadline = self._clock.now() + VACANCY_TIMEOUT
             with suppress(MicroosError):
                 reply = await self._calls.attempt(member, HAS_VACANCY, b"", deadline)
                 if not _decode_bool(reply.body):
@@ -194,25 +204,26 @@ class MemberRole(RaftRole):
         """
         # Ask about a position from before that leader's time. If terms and indexes happen to match,
         # Raft appends its entries to the abandoned ones, and later positions look right.
-        known = position_of(self._local.cluster_id, group.state_machines)
+        verified = position_of(self._local.cluster_id, group.state_machines)
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
-            leader = next((m for m in self._members.all() if m.node_id == group.leader), None)
+            members = self._members.all()
+            leader = next((each for each in members if each.node_id == group.leader), None)
             if leader is None:
                 continue
             current = position_of(self._local.cluster_id, group.state_machines)
-            is_new_leader = known.tenure is not None and known.tenure.boot != leader.boot
+            is_new_leader = verified.tenure is not None and verified.tenure.boot != leader.boot
             if is_new_leader and not group.leads():
                 deadline = self._clock.now() + VACANCY_TIMEOUT
                 try:
                     reply = await self._calls.attempt(
-                        leader.node_id, IS_REPLACED, encode(known), deadline
+                        leader.node_id, IS_REPLACED, encode(verified), deadline
                     )
                     if _decode_bool(reply.body):
-                        return known
+                        return verified
                 except MicroosError:
-                    continue
-            known = current
+                    continue  # Ask about the same position again.
+            verified = current
 
     async def _has_vacancy(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
@@ -233,19 +244,22 @@ class MemberRole(RaftRole):
 
     async def _observe(self, former: MemberGroup, position: FeedRequest) -> Replayed | None:
         """Run as an observer until added to the Raft group, then return as `_hold_log` does."""
-        readiness, registry = self._readiness, self._parts.state_machines
+        readiness = self._readiness
+        registry = self._parts.state_machines
         log: OpenLog | None = None
 
         async def begin_log(last: FeedSnapshotChunk, state: list[bytes]) -> bool:
+            """Try to create the log, and return whether this node's time as an observer is over."""
             nonlocal log
-            mark, cluster = last.mark, InitialCluster(last.cluster, last.epoch)
+            mark = last.mark
+            cluster = InitialCluster(last.cluster, last.epoch)
             assert mark is not None
             try:
                 log = await self._local.files.begin_log(cluster, mark, state)
             except StorageError as error:
                 if error.reason != "full":
                     readiness.disk_problem = str(error)
-                    return True
+                    return True  # `log` stays None, which stops the node.
                 if not readiness.disk_problem:
                     readiness.report_disk(DiskFull(str(error)))
                 return False

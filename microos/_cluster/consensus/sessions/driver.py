@@ -92,6 +92,9 @@ TTL_STEP = 1.25
 up to a power of `TTL_STEP`, so that locks with similar TTLs can share a session.
 """
 
+UNANSWERED_MAX = 128
+"""The number of unacknowledged keep-alives whose late responses are still accepted."""
+
 _decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
     KeepAliveRequest | KeepAliveResponse
 )
@@ -136,7 +139,8 @@ class SessionManager:
 
     def move(self, consensus: LogAccess, state_machines: CompositeStateMachine) -> None:
         """Switch to another interface to the same Raft group, because this node's role changed."""
-        self._consensus, self._state_machines = consensus, state_machines
+        self._consensus = consensus
+        self._state_machines = state_machines
         self.expiry = SessionExpiry(
             self._runtime,
             self._settings,
@@ -166,6 +170,7 @@ class SessionManager:
         with self._clock.timeout_at(deadline) as scope:
             async with self._opening:
                 ttl = self._shared_ttl(ttl, is_detached)
+                # Another task may have opened the session while this one waited for the lock.
                 session = self._usable(ttl, is_detached)
                 if session is None:
                     session = await self._open(ttl, is_detached, deadline)
@@ -197,6 +202,8 @@ class SessionManager:
                 f"too many distinct lock TTLs are in use on this node ({len(self._own)}); use the "
                 "same TTL for multiple locks"
             )
+        # Measure the lease from before the request, because the leader can't start its own timer
+        # any earlier than that.
         sent = self._clock.now()
         nonce = self._runtime.random("sessions").randrange(1 << 62)
         ended = self._left_by_predecessor()
@@ -215,17 +222,17 @@ class SessionManager:
         """Return the sessions of this node's earlier processes, if those have surely exited."""
         if self._runtime.is_shared or not self._runtime.disk.predecessor_ended:
             return ()
-        earlier = [
-            id
-            for id, info in self._state_machines.sessions().items()
-            if info.node_id == self._node and info.boot != self._boot and not info.is_detached
-        ]
-        return tuple(earlier[: limits.SESSION_WINDOW])
+        session_ids = []
+        for session_id, info in self._state_machines.sessions().items():
+            is_predecessors = info.node_id == self._node and info.boot != self._boot
+            if is_predecessors and not info.is_detached:
+                session_ids.append(session_id)
+        return tuple(session_ids[: limits.SESSION_WINDOW])
 
     def left_by(self, boots: Collection[BootId]) -> tuple[SessionId, ...]:
         """Return the sessions that protect nothing once these nodes' processes have exited."""
-        known = self._state_machines.sessions().items()
-        return tuple(id for id, info in known if info.boot in boots and not info.is_detached)
+        sessions = self._state_machines.sessions().items()
+        return tuple(id for id, info in sessions if info.boot in boots and not info.is_detached)
 
     async def close_left_by(
         self, boots: Collection[BootId], own: NodeSession, deadline: float
@@ -335,9 +342,10 @@ class SessionManager:
             self._has_logged_hang = False
             return own
         now = self._clock.now()
-        if not self._has_logged_hang and any(
+        is_lease_at_risk = any(
             session.has_leases and session.deadline - now < session.ttl / 2 for session in own
-        ):
+        )
+        if is_lease_at_risk and not self._has_logged_hang:
             self._has_logged_hang = True
             log_event(
                 self._runtime.observe,
@@ -369,9 +377,11 @@ class SessionManager:
         return renewed + self._timeouts.renewal_interval(session.ttl)
 
     def _renew(self, ids: tuple[SessionId, ...]) -> None:
+        """Send a keep-alive to the leader, and through a member too if that may not arrive."""
         leader = self._consensus.leader
         if leader != self._node and (self._leader_is_silent or not leader):
-            forwarder, self._forwarder = self._choose_forwarder(), None
+            forwarder = self._choose_forwarder()
+            self._forwarder = None  # An acknowledgement reinstates it.
             if forwarder is not None:
                 self._send_keep_alive(forwarder, ids)
         if leader:
@@ -394,7 +404,7 @@ class SessionManager:
     def _send_keep_alive(self, to: NodeId, ids: tuple[SessionId, ...]) -> None:
         self._number += 1
         self._sent[self._number] = self._clock.now(), to
-        while len(self._sent) > 128:
+        while len(self._sent) > UNANSWERED_MAX:
             del self._sent[next(iter(self._sent))]
         message = KeepAliveRequest(self._number, ids)
         if to == self._node:
@@ -406,9 +416,10 @@ class SessionManager:
         """Expire each session at its deadline, even if no task is polling its status."""
         while True:
             self._opened = trio.Event()
-            live = [s for s in self._own.values() if not s.lost]
-            at = min((s.deadline for s in live), default=inf)
-            with self._clock.timeout_at(at):
+            # Reading `lost` ends an overdue session, which cancels the blocks that depend on it.
+            live = [session for session in self._own.values() if not session.lost]
+            next_deadline = min((session.deadline for session in live), default=inf)
+            with self._clock.timeout_at(next_deadline):
                 await self._opened.wait()
 
     def receive(self, body: bytes, sender: NodeId) -> None:
@@ -417,7 +428,9 @@ class SessionManager:
         Raises:
             RemoteProtocolError: If the frame violates the protocol.
         """
-        message, leader = _decode(body), self._consensus.leader
+        message = _decode(body)
+        leader = self._consensus.leader
+        # `origin` is set only between the leader and a member that forwards for the owner.
         match message:
             case KeepAliveRequest() if leader == self._node:
                 # A client must not be able to renew other nodes' sessions.
@@ -446,7 +459,7 @@ class SessionManager:
     def _handle_response(self, response: KeepAliveResponse, sender: NodeId) -> None:
         sent, to = self._sent.get(response.number, (0.0, None))
         if to != sender:
-            return
+            return  # The response is a duplicate, is too old, or comes from the wrong node.
         del self._sent[response.number]
         if sender == self._consensus.leader:
             self._leader_is_silent = False
@@ -454,6 +467,8 @@ class SessionManager:
             self._forwarder = sender
         for session in self._own.values():
             if session.id in response.renewed:
+                # The lease counts from when the keep-alive was sent, so a delayed response can't
+                # extend it past the leader's deadline.
                 session.renew(self._local_expiry(sent, session.ttl))
             elif session.id in response.gone:
                 session.end("expired")
@@ -461,8 +476,8 @@ class SessionManager:
     def on_event(self, event: object) -> None:
         """Process an event from the system state machine."""
         if isinstance(event, StateMachineRestored):
-            known = self._state_machines.sessions()
-            self._lose(lambda each: each not in known)
+            sessions = self._state_machines.sessions()
+            self._lose(lambda each: each not in sessions)
             return
         self.expiry.on_event(event)
         if isinstance(event, SessionEnded):

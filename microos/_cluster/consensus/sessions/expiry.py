@@ -19,7 +19,7 @@ from microos._base.types import Index, NodeId, SessionId, Term
 from microos._cluster.consensus.sessions.batch import CommandBatch
 from microos._cluster.runtime import Runtime
 from microos.errors import NoQuorumError
-from microos.raft.composite import CompositeStateMachine
+from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.entry import LogCommand
 from microos.raft.sessions import (
     CheckpointSession,
@@ -108,8 +108,10 @@ class SessionExpiry:
         self._clock = self._runtime.clock
         self._term = Term(0)
         self._leading = False
+        """Whether this node leads, and has initialized the deadlines in its term."""
         self._deadlines: dict[SessionId, float] = {}
         self._unsettled: dict[SessionId, None] = {}
+        """The sessions whose expiry or checkpoint has been proposed, but not yet applied."""
         self._deadlines_moved = trio.Event()
         self.nursery: trio.Nursery | None = None
 
@@ -149,13 +151,15 @@ class SessionExpiry:
             self.nursery.start_soon(self._acknowledge, message, sender, arrival, self._term)
 
     async def _lead(self, term: Term) -> None:
+        """Expire and checkpoint sessions for as long as this node is the leader of `term`."""
+        # The confirmation also applies every session that an earlier leader has committed.
         while not await self._confirm(term):
             if not self._consensus.leads(term):
                 return
         now = self._clock.now()
-        for id, info in self._state_machines.sessions().items():
-            left = info.ttl if info.checkpoint is None else info.checkpoint
-            self._deadlines[id] = now + left
+        for session_id, info in self._state_machines.sessions().items():
+            remaining = info.ttl if info.checkpoint is None else info.checkpoint
+            self._deadlines[session_id] = now + remaining
         self._leading = True
         while self._consensus.leads(term):
             await self._sleep_until_due()
@@ -164,7 +168,7 @@ class SessionExpiry:
                 # being confirmed.
                 self._expire(self._due())
                 self._checkpoint(self._silent())
-        if self._term == term:
+        if self._term == term:  # Otherwise, the flag belongs to a later term's task.
             self._leading = False
 
     async def _confirm(self, term: Term) -> bool:
@@ -179,44 +183,48 @@ class SessionExpiry:
         return self._consensus.leads(term)
 
     async def _sleep_until_due(self) -> None:
-        known = self._state_machines.sessions()
-        ends = [d for id, d in self._deadlines.items() if id not in self._unsettled]
-        silences = [
-            self._deadlines[id] - info.ttl / 2
-            for id, info in known.items()
-            if info.checkpoint is None and id in self._deadlines and id not in self._unsettled
-        ]
+        """Sleep until a session must be expired or checkpointed, or the sessions change."""
         # Cap the sleep duration, so that we detect loss of leadership even if no session is due to
         # expire.
-        far = self._clock.now() + 10 * self._settings.election_timeout_max
-        at = min([far, *ends, *silences])
+        wake_at = self._clock.now() + 10 * self._settings.election_timeout_max
+        sessions = self._state_machines.sessions()
+        for session_id, deadline in self._deadlines.items():
+            if session_id in self._unsettled:
+                continue
+            wake_at = min(wake_at, deadline)
+            info = sessions.get(session_id)
+            if info is not None and info.checkpoint is None:
+                wake_at = min(wake_at, deadline - info.ttl / 2)
         self._deadlines_moved = trio.Event()
-        with self._clock.timeout_at(at):
+        with self._clock.timeout_at(wake_at):
             await self._deadlines_moved.wait()
-        late = self._clock.now() - at
-        if late > self._settings.heartbeat_interval:
+        overslept = self._clock.now() - wake_at
+        if overslept > self._settings.heartbeat_interval:
             # The process was suspended, so extend the deadlines: unread keep-alives may still be in
             # the socket buffers.
-            for id in self._deadlines:
-                self._deadlines[id] += late
+            for session_id in self._deadlines:
+                self._deadlines[session_id] += overslept
 
     def _due(self) -> tuple[SessionId, ...]:
         """Return the sessions whose deadline has passed."""
         now = self._clock.now()
-        return tuple(
-            id for id, d in self._deadlines.items() if d <= now and id not in self._unsettled
-        )[: limits.SESSION_WINDOW]
+        due = [
+            session_id
+            for session_id, deadline in self._deadlines.items()
+            if deadline <= now and session_id not in self._unsettled
+        ]
+        return tuple(due[: limits.SESSION_WINDOW])
 
     def _silent(self) -> tuple[SessionId, ...]:
         """Return the sessions that need a checkpoint because half their TTL passed unrenewed."""
         now = self._clock.now()
-        return tuple(
-            id
-            for id, info in self._state_machines.sessions().items()
-            if info.checkpoint is None
-            and id not in self._unsettled
-            and self._deadlines.get(id, inf) - info.ttl / 2 <= now
-        )[: limits.SESSION_WINDOW]
+        silent = []
+        for session_id, info in self._state_machines.sessions().items():
+            if info.checkpoint is not None or session_id in self._unsettled:
+                continue
+            if self._deadlines.get(session_id, inf) - info.ttl / 2 <= now:
+                silent.append(session_id)
+        return tuple(silent[: limits.SESSION_WINDOW])
 
     def _expire(self, due: tuple[SessionId, ...]) -> None:
         if due and self._propose(ExpireSessions(due)):
@@ -224,34 +232,47 @@ class SessionExpiry:
 
     def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
         now = self._clock.now()
-        for id in silent:
-            self._check_link(self._state_machines.sessions()[id].node_id)
-            left = max(0.0, self._deadlines[id] - now)
-            if self._propose(
-                CheckpointSession(id, min(left, self._state_machines.sessions()[id].ttl))
-            ):
-                self._unsettled[id] = None
+        for session_id in silent:
+            info = self._state_machines.sessions()[session_id]
+            self._check_link(info.node_id)
+            remaining = max(0.0, self._deadlines[session_id] - now)
+            if self._propose(CheckpointSession(session_id, min(remaining, info.ttl))):
+                self._unsettled[session_id] = None
 
     def _propose(self, command: ExpireSessions | CheckpointSession) -> bool:
         """Propose a command if this node is still the leader. The command is never forwarded."""
         nonce = self._runtime.random("sessions").randrange(1 << 62)
-        return self._consensus.propose_as_leader(LogCommand(0, 0, nonce, 0, encode(command)))
+        return self._consensus.propose_as_leader(
+            LogCommand(SYSTEM, session=0, sequence=nonce, acknowledged=0, body=encode(command))
+        )
 
     async def _acknowledge(
         self, message: KeepAliveRequest, sender: NodeId, arrival: float, term: Term
     ) -> None:
+        """Renew the sessions of a keep-alive, and tell their owner which ones it can rely on."""
+        # A deposed leader must not respond, because its successor may be expiring the sessions.
         if not await self._confirm(term):
             return
-        known = self._state_machines.sessions()
-        gone = tuple(id for id in message.sessions if id not in known)
-        # Only the node that opened a session can renew it.
         owner = message.origin or sender
-        own = [id for id in message.sessions if id in known and known[id].node_id == owner]
-        heard = [id for id in own if id not in self._unsettled]
-        renewed = tuple(id for id in heard if known[id].checkpoint is None)
-        for id in heard:
-            until = arrival + known[id].ttl
-            self._deadlines[id] = max(self._deadlines.get(id, -inf), until)
-            if known[id].checkpoint is not None and self._propose(CheckpointSession(id, None)):
-                self._unsettled[id] = None
-        self._respond(KeepAliveResponse(message.number, renewed, gone, message.origin), sender)
+        sessions = self._state_machines.sessions()
+        renewed: list[SessionId] = []
+        gone: list[SessionId] = []
+        for session_id in message.sessions:
+            info = sessions.get(session_id)
+            if info is None:
+                gone.append(session_id)
+                continue
+            if info.node_id != owner:
+                continue  # Only the node that opened a session can renew it.
+            if session_id in self._unsettled:
+                continue  # An expiry or a checkpoint has been proposed, and may still commit.
+            deadline = self._deadlines.get(session_id, -inf)
+            self._deadlines[session_id] = max(deadline, arrival + info.ttl)
+            if info.checkpoint is None:
+                renewed.append(session_id)
+            # The next leader would expire the session at its checkpoint, so it can't be renewed
+            # until the checkpoint's removal has been committed.
+            elif self._propose(CheckpointSession(session_id, None)):
+                self._unsettled[session_id] = None
+        response = KeepAliveResponse(message.number, tuple(renewed), tuple(gone), message.origin)
+        self._respond(response, sender)

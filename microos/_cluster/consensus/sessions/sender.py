@@ -143,6 +143,7 @@ class CommandSender:
             queue = self._queues[session] = _SessionQueue(session)
         queue.waiting[command] = None
         if self._sent:
+            # Others are in flight, so let the commands of this iteration form a batch.
             self._alarm.check_by(deadline)
             self._flush_soon()
         else:
@@ -182,13 +183,13 @@ class CommandSender:
             commands = self._take_batch(queue)
             first = commands[0]
             batch = CommandBatch(
-                _number(commands, session),
-                first.deadline,
-                history,
-                first.actor,
-                self._calls,
-                self._is_on_path,
-                self._ended,
+                commands=_number(commands, session),
+                deadline=first.deadline,
+                history=history,
+                actor=first.actor,
+                calls=self._calls,
+                is_on_path=self._is_on_path,
+                done=self._ended,
             )
             sent = self._sent[batch] = _SentBatch(batch, queue, commands, len(commands))
             queue.in_flight += len(commands)
@@ -202,7 +203,9 @@ class CommandSender:
         first = next(waiting)
         commands = [first]
         # An untrusted client's commands are authorized one by one, and so is opening a session.
-        if not (first.at_leader or self._is_untrusted or queue.session is None):
+        travels_alone = first.at_leader or self._is_untrusted or queue.session is None
+        if not travels_alone:
+            # A batch has the deadline of its first command, so the others' must be close to it.
             latest = first.deadline + DEADLINE_SLACK * (first.deadline - self._scheduler.now())
             size = len(first.body)
             for command in waiting:
@@ -228,6 +231,7 @@ class CommandSender:
     # Completing.
 
     def _ended(self, batch: CommandBatch, outcome: BatchOutcome) -> None:
+        """Report a batch's outcome, or post it again if it failed because the role changed."""
         sent = self._sent.get(batch)
         if sent is None:
             return  # The outcome crossed a cancellation on its way from the node's thread.
@@ -239,6 +243,7 @@ class CommandSender:
             sent.may_commit |= isinstance(outcome, UncertainError)
             self._post(sent)
             return
+        # These errors promise that nothing happened, but the earlier attempt may still commit.
         if sent.may_commit and isinstance(outcome, UnavailableError | RejectedError):
             outcome = UncertainError(
                 "the command was sent before this node's role changed, but a later step failed "

@@ -143,4 +143,5 @@ class NodeSession:
     def acknowledgement(self) -> tuple[int, tuple[int, ...]]:
         """Return `acknowledged` and the stragglers, which tell the log what it can discard."""
         with shared_state.lock:
-            return next(iter(self._open), self._sequence + 1) - 1, tuple(self._stragglers)
+            oldest_open = next(iter(self._open), self._sequence + 1)
+            return oldest_open - 1, tuple(self._stragglers)
