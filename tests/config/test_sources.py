@@ -262,3 +262,17 @@ def test_url_sources_limit_redirects_size_and_time(
     monkeypatch.setattr(sources, "TIMEOUT", 0.1)
     with pytest.raises(TimeoutError):
         UrlReader(f"{server.url}/slow").read()
+
+
+def test_a_replaced_file_is_reloaded_even_with_the_same_size_and_time(tmp_path: Path) -> None:
+    path = tmp_path / "config.json"
+    replacement = tmp_path / "new.json"
+    for file, limit in ((path, 1), (replacement, 2)):
+        file.write_text(f'{{"limit": {limit}}}')
+        os.utime(file, (0, 0))
+    reader = FileReader(str(path))
+    reader.read()
+
+    replacement.replace(path)
+
+    assert reader.read() == {"limit": encode(2)}

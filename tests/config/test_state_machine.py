@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import MagicMock
 
 import msgspec
 import pytest
@@ -337,3 +338,13 @@ def test_a_state_machine_restored_from_a_snapshot_behaves_like_the_original(
             e.version for e in log.events if isinstance(e, DocumentChanged) and e.name == name
         ]
         assert versions == list(range(1, len(versions) + 1))
+
+
+def test_a_delete_is_audited_too() -> None:
+    config = ConfigStateMachine()
+    commands = [PutDocument("default", "orders", encode(1)), DeleteDocument("default", "orders")]
+
+    for index, command in enumerate(commands, 1):
+        config.execute(command, SessionId(1), MagicMock(epoch=1, index=index), [])
+
+    assert [record.action for record in config.audit] == ["set config", "delete config"]

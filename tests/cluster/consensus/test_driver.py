@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from math import inf
+from unittest.mock import MagicMock
+
 import pytest
 import trio
 
 from microos._base.types import NodeId
 from microos._cluster.consensus.member.driver import RaftDriver
 from microos._cluster.consensus.member.group import MemberGroup
+from microos._cluster.consensus.member.requests import PendingCommands, RaftRequests
 from microos.errors import NoQuorumError
+from microos.raft.entry import LogCommand
 from microos.raft.messages import AppendRequest, Message
 from microos.testing._sim.simulation import SECOND
 from tests.sim.disk_faults import set_disk_fault
@@ -89,3 +94,29 @@ def test_a_confirmed_read_fails_if_the_disk_fails_before_the_member_has_caught_u
             await cluster[follower].config.read_latest("orders", timeout=60.0)
 
     run_cluster(scenario, 3, seed=1)
+
+
+def test_a_turn_reads_its_messages_before_it_checks_the_timers() -> None:
+    """Otherwise a node that was paused would suspect a leader whose heartbeats are waiting."""
+    driver = MagicMock(_delayed_until=inf)
+    driver._clock.now.return_value = 1.0
+
+    RaftDriver.turn(driver)
+
+    steps = [name for name, _, _ in driver.mock_calls]
+    assert steps.index("inbox.drain") < steps.index("raft.wake")
+
+
+def test_a_pending_command_is_resent_as_soon_as_there_is_a_new_leader() -> None:
+    raft = MagicMock(election_timeout=1.0)
+    other = MagicMock()
+    requests = RaftRequests(other, other, raft, other, other, other, other)
+    requests.add(PendingCommands([LogCommand(1, 1, 1, 0, b"")], inf, other))
+    requests.propose(0.0)
+    requests.propose(0.1)
+    assert raft.propose.call_count == 1
+
+    requests.retry_now()
+    requests.propose(0.2)
+
+    assert raft.propose.call_count == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 from hypothesis import given
@@ -11,8 +12,11 @@ from hypothesis import strategies as st
 
 from microos._base import limits
 from microos._base.clock import SystemClock
+from microos._base.codec import encode
 from microos._base.types import BootId, NodeId, SessionId
 from microos._cluster.consensus.sessions.batch import CommandBatch
+from microos._cluster.consensus.sessions.driver import SessionManager
+from microos._cluster.consensus.sessions.expiry import KeepAliveResponse
 from microos._cluster.consensus.sessions.sender import CommandSender, _number
 from microos._cluster.consensus.sessions.session import NodeSession
 from microos._execution.scheduler import TrioScheduler
@@ -179,3 +183,37 @@ async def test_a_change_of_role_resends_no_command_of_a_replaced_history(
 
     with pytest.raises(UncertainError):
         await sender.submit(1, b"", session, 1.0)
+
+
+def test_a_delayed_acknowledgement_extends_a_lease_only_from_when_it_was_requested(
+    session: NodeSession, watch: Watch
+) -> None:
+    parts = MagicMock()
+    parts.local.runtime.clock.now = lambda: watch.now
+    leader = NodeId("leader")
+    manager = SessionManager(parts, MagicMock(leader=leader, election_timeout=0.1), MagicMock())
+    manager._own[session.ttl, False] = session
+    watch.now = 1.0
+    manager._renew((session.id,))
+
+    watch.now = 8.0
+    manager.receive(encode(KeepAliveResponse(1, renewed=(session.id,), gone=())), leader)
+
+    assert 9.0 < session.deadline < 1.0 + session.ttl
+
+
+@pytest.mark.parametrize(
+    ("has_ended", "is_shared", "closed"),
+    [(True, False, (1,)), (False, False, ()), (True, True, ())],
+)
+def test_a_predecessors_sessions_are_closed_only_with_proof_of_its_exit(
+    has_ended: bool, is_shared: bool, closed: tuple[int, ...]
+) -> None:
+    parts = MagicMock()
+    parts.local.node_id = "a"
+    parts.local.boot = 2
+    parts.local.runtime.is_shared = is_shared
+    parts.local.runtime.disk.predecessor_ended = has_ended
+    state = MagicMock(sessions=lambda: {1: SessionInfo(1.0, NodeId("a"), BootId(1))})
+
+    assert SessionManager(parts, MagicMock(), state)._left_by_predecessor() == closed
