@@ -144,7 +144,9 @@ def apply_changes(stored: Any, before: Any, after: Any) -> Any:
 
 def _is_reordered(before: dict[str, Any], after: dict[str, Any]) -> bool:
     """Return whether the keys that two maps share are in a different order."""
-    return [key for key in before if key in after] != [key for key in after if key in before]
+    old_order = [key for key in before if key in after]
+    new_order = [key for key in after if key in before]
+    return old_order != new_order
 
 
 def _has_changed(key: str, before: dict[str, Any], after: dict[str, Any]) -> bool:
