@@ -28,7 +28,7 @@ from contextlib import contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf
-from typing import Generic, Protocol, TypeVar, cast
+from typing import Generic, NoReturn, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -161,9 +161,10 @@ class UpdateCombiner(Generic[S]):
         deadline = scheduler.now() + timeout
         update = _PendingUpdate(change, run, timeout, deadline, scheduler.waiter())
         if front_end is not None and front_end.is_blocking:
-            await _UpdateQueue(scheduler, target, self._random, do_nothing).serve_alone(update)
+            await _Batcher(scheduler, target, self._random, _reraise).serve_alone(update)
         else:
-            await self._wait_in_queue(scheduler, key, target, update)
+            # Only a thread's scheduler is unable to run tasks.
+            await self._wait_in_queue(cast(TaskScheduler, scheduler), key, target, update)
         if not update.done.is_settled:
             raise _deadline_error(update)
         if update.error is not None:
@@ -171,7 +172,7 @@ class UpdateCombiner(Generic[S]):
 
     async def _wait_in_queue(
         self,
-        scheduler: Scheduler,
+        scheduler: TaskScheduler,
         key: Hashable,
         target: UpdateTarget[S],
         update: _PendingUpdate[S],
@@ -212,11 +213,12 @@ class UpdateCombiner(Generic[S]):
         return (QueueStatistics(self._name, size, limits.UPDATES_MAX, "wait", drops),)
 
 
-class _UpdateQueue(Generic[S]):
-    """The unfinished updates of one key in one event loop.
+class _Batcher(Generic[S]):
+    """Applies and writes the unfinished updates of one key, a batch at a time.
 
     Args:
-        on_idle: Called once the queue has become empty, after which it must not be used.
+        handler_failure: Converts a `BaseException` from an update's function into the error for its
+            caller, or re-raises it.
     """
 
     def __init__(
@@ -224,93 +226,30 @@ class _UpdateQueue(Generic[S]):
         scheduler: Scheduler,
         target: UpdateTarget[S],
         random: RandomSource,
-        on_idle: Callable[[], object],
+        handler_failure: Callable[[BaseException], Exception],
     ) -> None:
-        # Only `serve_alone` is used on a thread's scheduler, which has no tasks.
-        self._scheduler = cast(TaskScheduler, scheduler)
-        self._is_in_thread = False
+        self._scheduler = scheduler
         self._target = target
         self._random = random
-        self._on_idle = on_idle
+        self._handler_failure = handler_failure
         self._waiting: deque[_PendingUpdate[S]] = deque()
         self._batch: list[_PendingUpdate[S]] = []
         """The updates of the current attempt."""
-        self._attempt_scope: Cancellable | None = None
-        """Cancels the current attempt, if the background task is making it."""
-        self._is_started = False
-        self._is_closed = False
-
-    async def submit(self, update: _PendingUpdate[S]) -> None:
-        """Add an update, and wait until it is done."""
-        self._waiting.append(update)
-        if not self._is_started:
-            self._is_started = True
-            try:
-                # A function in another thread can't be interrupted, so a caller that waited for it
-                # here couldn't give up at its deadline.
-                if update.run is run_inline:
-                    self._take_batch()
-                    await self._attempt()
-            finally:
-                self._continue_in_background()
-        if not update.done.is_settled:
-            await update.done.wait(do_nothing)
 
     async def serve_alone(self, update: _PendingUpdate[S]) -> None:
         """Attempt a thread's update until it is done, or its deadline has passed."""
         scheduler = self._scheduler
-        self._is_in_thread = True
         self._waiting.append(update)
         conflicts = 0
-        while self._take_batch() and await self._attempt():
+        while self._take_batch():
+            has_conflict = await self._attempt()
+            if not has_conflict:
+                return
             delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
             if scheduler.now() + delay >= update.deadline:
                 return
             await scheduler.sleep_until(scheduler.now() + delay)
             conflicts += 1
-
-    def abandon(self, update: _PendingUpdate[S]) -> None:
-        """Record that a caller has stopped waiting, and cancel a write that nobody waits for.
-
-        The background task's reads are left to finish, because a cancelled read would keep the key
-        reserved for a while, at the expense of the updates that are still queued.
-        """
-        update.is_abandoned = True
-        scope = self._attempt_scope
-        if scope is None or update.done.is_settled:
-            return
-        batch = self._batch
-        if batch and batch[-1].is_applied and all(each.is_abandoned for each in batch):
-            scope.cancel()
-
-    def _continue_in_background(self) -> None:
-        self._batch = []
-        if self._waiting:
-            self._scheduler.spawn(self._serve, self._close)
-        else:
-            self._close()
-
-    async def _serve(self) -> None:
-        """Process batches until the queue is empty."""
-        scheduler = self._scheduler
-        conflicts = 0
-        while self._take_batch():
-            has_conflict = False
-            with scheduler.timeout_at(inf) as self._attempt_scope:
-                has_conflict = await self._attempt()
-            self._attempt_scope = None
-            if has_conflict:
-                delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
-                await scheduler.sleep_until(scheduler.now() + delay)
-                conflicts += 1
-                continue
-            conflicts = 0
-            if self._waiting or len(self._batch) > 1:
-                # Yield, so that the callers' follow-up updates can join the next batch.
-                await scheduler.checkpoint()
-                await scheduler.checkpoint()
-        # The task exits a moment later, and an update that joined until then would be left behind.
-        self._close()
 
     def _take_batch(self) -> bool:
         """Move the next updates from the queue to the batch, and return whether there are any."""
@@ -338,6 +277,7 @@ class _UpdateQueue(Generic[S]):
                 # affects the caller that caused it.
                 self._requeue(alone=True)
                 return False
+            # Raising an exception changes its traceback, so the callers must not share one.
             for index, update in enumerate(self._batch):
                 update.finish(copy_error(error) if index else error)
         return False
@@ -367,7 +307,7 @@ class _UpdateQueue(Generic[S]):
         until = now() + APPLY_MAX
         after = before
         for index, update in enumerate(self._batch):
-            if index and now() > until:
+            if index > 0 and now() > until:  # The first update always runs, to ensure progress.
                 self._requeue(start=index)
                 break
             if update.is_abandoned:
@@ -378,10 +318,8 @@ class _UpdateQueue(Generic[S]):
                 update.error = error
                 continue
             except BaseException as error:
-                if self._is_in_thread:
-                    raise  # Ctrl-C, for example, and no other update is at stake.
                 # A function's `CancelledError` or `SystemExit` must not end the others' updates.
-                update.error = self._scheduler.handler_failure(error)
+                update.error = self._handler_failure(error)
                 continue
             # The caller may have given up while its function ran, and has then been told that
             # nothing was written. There must be no `await` between this check and `is_applied`,
@@ -403,6 +341,92 @@ class _UpdateQueue(Generic[S]):
             update.is_alone = alone
         self._waiting.extendleft(reversed(unwritten))
 
+
+class _UpdateQueue(_Batcher[S]):
+    """A batcher that the callers in one event loop share, and that outlives any one of them.
+
+    Args:
+        on_idle: Called once the queue has become empty, after which it must not be used.
+    """
+
+    _scheduler: TaskScheduler
+
+    def __init__(
+        self,
+        scheduler: TaskScheduler,
+        target: UpdateTarget[S],
+        random: RandomSource,
+        on_idle: Callable[[], object],
+    ) -> None:
+        super().__init__(scheduler, target, random, scheduler.handler_failure)
+        self._on_idle = on_idle
+        self._attempt_scope: Cancellable | None = None
+        """Cancels the current attempt, if the background task is making it."""
+        self._is_started = False
+        self._is_closed = False
+
+    async def submit(self, update: _PendingUpdate[S]) -> None:
+        """Add an update, and wait until it is done."""
+        self._waiting.append(update)
+        if not self._is_started:
+            self._is_started = True
+            # The first caller serves the first batch itself. Whatever happens to it, a task must
+            # take over the updates that have been queued in the meantime.
+            try:
+                # A function in another thread can't be interrupted, so a caller that waited for it
+                # here couldn't give up at its deadline.
+                if update.run is run_inline:
+                    self._take_batch()
+                    await self._attempt()
+            finally:
+                self._continue_in_background()
+        if not update.done.is_settled:
+            await update.done.wait(do_nothing)
+
+    def abandon(self, update: _PendingUpdate[S]) -> None:
+        """Record that a caller has stopped waiting, and cancel a write that nobody waits for.
+
+        The background task's reads are left to finish, because a cancelled read would keep the key
+        reserved for a while, at the expense of the updates that are still queued.
+        """
+        update.is_abandoned = True
+        scope = self._attempt_scope
+        if scope is None or update.done.is_settled:
+            return
+        batch = self._batch
+        is_writing = bool(batch) and batch[-1].is_applied
+        if is_writing and all(each.is_abandoned for each in batch):
+            scope.cancel()
+
+    def _continue_in_background(self) -> None:
+        self._batch = []
+        if self._waiting:
+            self._scheduler.spawn(self._serve, self._close)
+        else:
+            self._close()
+
+    async def _serve(self) -> None:
+        """Process batches until the queue is empty."""
+        scheduler = self._scheduler
+        conflicts = 0
+        while self._take_batch():
+            has_conflict = False  # It stays false if `abandon` cancels the attempt.
+            with scheduler.timeout_at(inf) as self._attempt_scope:
+                has_conflict = await self._attempt()
+            self._attempt_scope = None
+            if has_conflict:
+                delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
+                await scheduler.sleep_until(scheduler.now() + delay)
+                conflicts += 1
+                continue
+            conflicts = 0
+            if self._waiting or len(self._batch) > 1:
+                # Yield, so that the callers' follow-up updates can join the next batch.
+                await scheduler.checkpoint()
+                await scheduler.checkpoint()
+        # The task exits a moment later, and an update that joined until then would be left behind.
+        self._close()
+
     def _close(self) -> None:
         """Give up the queue. It only has updates left if its task was cancelled."""
         if self._is_closed:
@@ -412,6 +436,11 @@ class _UpdateQueue(Generic[S]):
         self._on_idle()
         for update in (*self._batch, *self._waiting):
             update.finish(_stopped_error(update))
+
+
+def _reraise(error: BaseException) -> NoReturn:
+    """Let Ctrl-C and the like propagate in a thread, where no other update is at stake."""
+    raise error
 
 
 @contextmanager

@@ -19,7 +19,7 @@ class DenialLog:
 
     def report(self, denial: AccessDenied) -> None:
         """Count a denial, and log its first occurrence. Call this in the node's thread."""
-        self._runtime.counters["access.denied"] += denial.enforced
+        self._runtime.counters["access.denied"] += 1 if denial.enforced else 0
         count, _ = self.counts.get(denial, (0, 0.0))
         if not count:
             if len(self.counts) >= limits.DENIAL_KINDS_MAX:

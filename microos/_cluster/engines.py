@@ -82,19 +82,23 @@ class EngineMonitor:
         """
         deadline = self._clock.now() + STARTUP_TIMEOUT
         for engine in self._engines:
-            while (error := await self._ping(engine)) is not None:
-                problem = _describe(engine, error)
-                if isinstance(error, SettingsError):
-                    raise SettingsError([f"{engine.setting}: {problem}"]) from None
-                if self._is_restarted_member:
-                    break
-                if self._clock.now() >= deadline:
-                    raise UnavailableError(
-                        f"{engine.setting}: cannot use {engine.url}: {problem}; start the server, "
-                        "or correct the setting"
-                    ) from None
-                await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_DELAY)
-            self._record(engine, error)
+            await self._verify_engine(engine, deadline)
+
+    async def _verify_engine(self, engine: _Engine, deadline: float) -> None:
+        while True:
+            error = await self._ping(engine)
+            if isinstance(error, SettingsError):
+                raise SettingsError([f"{engine.setting}: {_describe(engine, error)}"]) from None
+            # A restarted member starts anyway, because locks and config may need its vote.
+            if error is None or self._is_restarted_member:
+                self._record(engine, error)
+                return
+            if self._clock.now() >= deadline:
+                raise UnavailableError(
+                    f"{engine.setting}: cannot use {engine.url}: {_describe(engine, error)}; start "
+                    "the server, or correct the setting"
+                ) from None
+            await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_DELAY)
 
     def report(self) -> Iterator[tuple[str, str, str, float]]:
         """Yield each engine's setting, URL, current problem, and that problem's age in seconds."""
@@ -127,6 +131,7 @@ class EngineMonitor:
         return None
 
     def _record(self, engine: _Engine, error: MicroosError | None) -> None:
+        """Store the outcome of a ping, and log it if an outage has begun or ended."""
         was_down = bool(engine.problem)
         engine.problem = "" if error is None else _describe(engine, error)
         if error is not None and not was_down:

@@ -89,18 +89,19 @@ class ClientGateway:
             NoQuorumError: If this node hasn't loaded the policy yet.
         """
         recipient = TokenRecipient(call.caller, call.endpoint)
-        if is_untrusted(call.caller) and not call.endpoint.startswith(_RENEWAL_ENDPOINTS):
-            verified = await self._verify_or_renew(call.token, recipient, call.deadline)
+        if not is_untrusted(call.caller):
+            identity, token_error = await self._verify(call.token, recipient)
+            return Actor(identity, call.source, token_error=token_error, kind=_actor_kind(call))
+
+        if call.endpoint.startswith(_RENEWAL_ENDPOINTS):
+            identity, token_error = await self._verify(call.token, recipient)
         else:
-            verified = await self._verify(call.token, recipient)
-        identity, token_error = verified
-        if is_untrusted(call.caller):
-            is_delegated = bool(call.flags & COMMAND)
-            return Actor(identity, call.source, call.caller, token_error, is_delegated=is_delegated)
-        kind: ActorKind = "command" if call.flags & COMMAND else "application"
-        return Actor(
-            identity, call.source, "", token_error, "console" if call.flags & CONSOLE else kind
-        )
+            identity, token_error = await self._verify_or_renew(
+                call.token, recipient, call.deadline
+            )
+        # A client chooses its own flags, so they must not make it count as an operator's command.
+        is_delegated = bool(call.flags & COMMAND)
+        return Actor(identity, call.source, call.caller, token_error, is_delegated=is_delegated)
 
     async def identify(self, client_id: NodeId, deadline: float) -> Actor:
         """Identify an untrusted client, to find out what this node may send to it.
@@ -110,7 +111,9 @@ class ClientGateway:
         """
         now = self._calls.scheduler.now()
         if now >= self._forget_at:
-            self._presented, self._forget_at = {}, now + TOKEN_MAX_AGE
+            # Forgetting all tokens together also drops those of the clients that have gone.
+            self._presented = {}
+            self._forget_at = now + TOKEN_MAX_AGE
         presented = self._presented.get(client_id)
         if presented is None:
             try:
@@ -125,6 +128,7 @@ class ClientGateway:
         return Actor(identity, service, client_id, token_error)
 
     async def _present_token(self, call: IncomingCall) -> bytes:
+        """Serve `TOKEN` on an untrusted client."""
         if call.body:
             rejected = call.body.decode(errors="replace")
             return (await self._access.authority.renewed(rejected, call.deadline)).encode()
@@ -150,3 +154,12 @@ class ClientGateway:
         if not access.is_known:
             await access.authority.load_policy(POLICY_LOAD_TIMEOUT)
         return await access.identify(token, recipient)
+
+
+def _actor_kind(call: IncomingCall) -> ActorKind:
+    """Return on whose behalf a trusted node says that it is calling."""
+    if call.flags & CONSOLE:
+        return "console"
+    if call.flags & COMMAND:
+        return "command"
+    return "application"

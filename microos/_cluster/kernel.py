@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from microos._base.types import NodeId
 from microos._cluster.access_control import AccessControl
 from microos._cluster.consensus.current_group import CurrentGroup
 from microos._cluster.consensus.log import ReplicatedLog
@@ -95,9 +96,11 @@ class Kernel:
             # Only a cluster with join tokens needs this code, which loads `cryptography`.
             from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
 
-            if not local.is_untrusted:
+            if local.is_untrusted:
+                self.registered = RegisteredKeys(local.credentials)
+            else:
                 keys = ClusterKeys(local, local.credentials, self.denials)
-            self.registered = keys or RegisteredKeys(local.credentials)
+                self.registered = keys
         self.keyring = keys.secrets if keys is not None else local.shared_keyring
         """The keyring that encrypts stored values, or None if this node has no secret."""
         self.access = self._create_authorizer()
@@ -230,9 +233,12 @@ class Kernel:
         local = self.local
         members = self.members
         self.tasks.attach(nursery)
+
+        # No other node hears from this one until its engines and its log have proved usable.
         await self.engines.verify()
-        log = local.recovered_log
-        recovered = await self._role.replay(log) if log is not None else None
+        recovered = None
+        if local.recovered_log is not None:
+            recovered = await self._role.replay(local.recovered_log)
         log_event(
             self.telemetry.emit,
             "info",
@@ -241,10 +247,13 @@ class Kernel:
             name=self.name,
             address=str(local.address),
         )
+
+        # Gossip buffers these announcements, so they are in place before it sends anything.
         members.adverts.begin(has_saved_keys=local.has_saved_keys)
         if self.settings.raft.observer:
             members.adverts.set_has_log(False)
         members.health.begin()
+
         self.finder.seeds.start(nursery)
         nursery.start_soon(self.calls.run)
         nursery.start_soon(self.transport.links.run, *local.listeners)
@@ -270,12 +279,24 @@ class Kernel:
 
     def statistics(self) -> NodeStatistics:
         """Collect the statistics of all parts."""
-        log, group, members = self.log, self.log.group, self.members.all()
+        log = self.log
+        members = self.members.all()
         states = Counter(member.state for member in listed_members(members))
+        counters = self.runtime.counters + self.transport.links.counters
+
         # If the other voters haven't restarted yet, their names are only available from the
         # persisted member list.
         names = {former.node_id: former.name for former in self.members.former} | names_of(members)
-        status = group.status() if group is not None else RaftStatus("", 0, 0, 0, 0)
+
+        def name_of(node_id: NodeId) -> str:
+            return names.get(node_id, node_id)
+
+        status = RaftStatus(role="", term=0, commit_index=0, applied_index=0, last_index=0)
+        sessions = 0
+        if log.group is not None:
+            status = log.group.status()
+            sessions = len(log.group.state_machines.sessions())
+
         return NodeStatistics(
             node=self.node_id,
             name=self.name,
@@ -284,25 +305,25 @@ class Kernel:
             ready=self.readiness.is_ready,
             reason=self.readiness.reason(),
             role=status.role,
-            leader=names.get(log.leader, log.leader) if log.leader else "",
+            leader=name_of(log.leader) if log.leader else "",
             raft_term=status.term,
             raft_commit_index=status.commit_index,
             raft_applied_index=status.applied_index,
             raft_last_index=status.last_index,
-            voters=tuple(names.get(node_id, node_id) for node_id in all_voters(log.configuration)),
+            voters=tuple(map(name_of, all_voters(log.configuration))),
             voters_may_fail=voters_may_fail(log.configuration, self.members.adverts.group()),
-            learners=tuple(names.get(node_id, node_id) for node_id in log.configuration.learners),
+            learners=tuple(map(name_of, log.configuration.learners)),
             cluster_version=log.cluster_version,
             version_held_by=log.members_below_version(CLUSTER_VERSION),
             members_alive=states[MemberState.ALIVE],
             members_suspect=states[MemberState.SUSPECT],
             members_dead=states[MemberState.DEAD],
             members_left=states[MemberState.LEFT],
-            sessions=len(group.state_machines.sessions()) if group is not None else 0,
+            sessions=sessions,
             health_score=self.members.gossip.core.score,
             storage=self.readiness.storage,
             queues=tuple(self._queues()),
-            counters=dict(sorted((self.runtime.counters + self.transport.links.counters).items())),
+            counters=dict(sorted(counters.items())),
             other_clusters=self.transport.other_clusters(),
         )
 

@@ -26,6 +26,7 @@ from microos._cluster.admission.credentials import (
 from microos._cluster.consensus.disk.files import NodeFiles, OpenLog
 from microos._cluster.port import bind
 from microos._cluster.runtime import Runtime
+from microos._net.handshake import RegisteredMember
 from microos._net.network import StreamListener, UdpSocket
 from microos._security.keyring import Keyring, parse_keys
 from microos._security.user_credential import UserCredential
@@ -39,6 +40,9 @@ HOST_LABEL_LENGTH = 63
 
 SAVED_KEYS = "keys-"
 """The prefix of the files in which stopping workers leave their keys (`kv/_saved_keys.py`)."""
+
+_UNSAFE_IN_NAME = re.compile(r"[:/\x00-\x1f\x7f]")
+"""Control characters, and those that make the command line take a name for an address."""
 
 
 class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,7 +109,7 @@ async def open_local_node(
     runtime: Runtime,
     settings: Settings,
     service: str = "",
-    listen_locally: Callable[[Address], StreamListener | None] = lambda address: None,
+    listen_locally: Callable[[Address], StreamListener | None] | None = None,
     key_store: OpenKeyStore | None = None,
     role: str = "",
 ) -> LocalNode:
@@ -126,18 +130,20 @@ async def open_local_node(
     files = await NodeFiles.load(runtime, settings.cluster)
     log = await files.recover()
     remembered = await files.remembered()
-    with wrap_os_errors("the data directory"):
-        names = () if log is None else await runtime.disk.names()
-    # The files that an exiting worker finds are meant for the next start, and some may be missing
-    # yet. Ask only after the listing, because no sibling saves its keys before this worker drains.
-    has_saved_keys = any(name.startswith(SAVED_KEYS) for name in names) and not runtime.is_exiting()
+    has_saved_keys = log is not None and await _has_saved_keys(runtime)
+
     needs_port = bool(service) or not settings.client
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
+    listeners = [listener]
+
     node_id = files.identity.node_id
-    role = role or service or ("client" if settings.client else "node")
+    role = role or _default_role(settings, service)
     suffix = f"-{node_id[:8]}"
     name = settings.name or _unique_name(role, runtime.host_name, suffix)
+
+    # Admission registers the node's address, so it can only happen once the port is bound.
     open_key_store = key_store or (lambda: nullcontext(runtime.disk))
+    machine = None
     try:
         async with open_key_store() as disk:
             credentials = await obtain_credentials(
@@ -149,58 +155,94 @@ async def open_local_node(
                 is_member=bool(files.identity.cluster),
                 is_ephemeral=key_store is None and settings.data_dir is None,
             )
-        machine = credentials.own_entry() if credentials and settings.client else None
-        local = listen_locally(address)
+        if credentials is not None and settings.client:
+            machine = credentials.own_entry()
+        control_listener = None if listen_locally is None else listen_locally(address)
     except BaseException:
         listener.close()
         udp.close()
         raise
+    if control_listener is not None:
+        listeners.append(control_listener)
+
     if machine is not None:
-        node_id, remembered = untrusted_node_id(runtime.entropy(8).hex(), machine.node_id), None
-        service = service or "".join(machine.services[:1])
+        # This is an untrusted client. Peers find its machine's key through its node ID.
+        node_id = untrusted_node_id(runtime.entropy(8).hex(), machine.node_id)
         suffix = client_name_suffix(node_id)
+        remembered = None
+        service = service or _default_service(machine)
     if settings.client or settings.raft.observer:  # Several processes may share the settings.
         name = _unique_name(settings.name or service or role, runtime.host_name, suffix)
-    secret = settings.secret
-    is_secured = secret is not None or credentials is not None
+
+    boot = BootId(int.from_bytes(runtime.entropy(8), "big") | 1)  # 0 stands for an unknown boot.
+    shared_keyring = _shared_keyring(settings)
+    is_secured = shared_keyring is not None or credentials is not None
+    user_credential = None if is_secured else _load_user_credential(runtime)
+
     return LocalNode(
         runtime=runtime,
         settings=settings,
         service=service,
         node_id=node_id,
-        boot=BootId(int.from_bytes(runtime.entropy(8), "big") | 1),
+        boot=boot,
         name=name,
         address=address,
         files=files,
         recovered_log=log,
         remembered=remembered,
         has_saved_keys=has_saved_keys,
-        shared_keyring=None if secret is None else Keyring(parse_keys(secret), settings.cluster),
+        shared_keyring=shared_keyring,
         credentials=credentials,
-        user_credential=None if is_secured else _load_user_credential(runtime),
+        user_credential=user_credential,
         open_key_store=open_key_store,
-        listeners=[listener] if local is None else [listener, local],
+        listeners=listeners,
         udp=udp,
     )
 
 
+async def _has_saved_keys(runtime: Runtime) -> bool:
+    with wrap_os_errors("the data directory"):
+        names = await runtime.disk.names()
+    # The files that an exiting worker finds are meant for the next start, and some may be missing
+    # yet. Ask only after the listing, because no sibling saves its keys before this worker drains.
+    return any(name.startswith(SAVED_KEYS) for name in names) and not runtime.is_exiting()
+
+
+def _shared_keyring(settings: Settings) -> Keyring | None:
+    if settings.secret is None:
+        return None
+    return Keyring(parse_keys(settings.secret), settings.cluster)
+
+
+def _default_service(machine: RegisteredMember) -> str:
+    """Members reject a client without a service if its join token lists any, so use the first."""
+    return machine.services[0] if machine.services else ""
+
+
+def _default_role(settings: Settings, service: str) -> str:
+    if service:
+        return service
+    return "client" if settings.client else "node"
+
+
 def _load_user_credential(runtime: Runtime) -> UserCredential | None:
+    """Read this user's credential, and warn if its other processes won't be able to."""
     credential = runtime.user_credential
-    if credential is not None:
-        credential.refresh()
-        if not credential.is_shared:
-            tried = ", ".join(map(str, credential.runtime_directories))
-            log_event(
-                runtime.observe,
-                "warning",
-                "node.credential_not_stored",
-                directories=tried,
-                advice=(
-                    "these directories can't be written to, or other users can access them; remove "
-                    "them, set XDG_RUNTIME_DIR to a private directory, or set `data_dir` or "
-                    "MICROOS_SECRET"
-                ),
-            )
+    if credential is None:
+        return None
+    credential.refresh()
+    if not credential.is_shared:
+        log_event(
+            runtime.observe,
+            "warning",
+            "node.credential_not_stored",
+            directories=", ".join(map(str, credential.runtime_directories)),
+            advice=(
+                "these directories can't be written to, or other users can access them; remove "
+                "them, set XDG_RUNTIME_DIR to a private directory, or set `data_dir` or "
+                "MICROOS_SECRET"
+            ),
+        )
     return credential
 
 
@@ -209,7 +251,7 @@ def _unique_name(role: str, host_name: str, suffix: str) -> str:
     host = host_name.partition(".")[0].encode("ascii", "ignore").decode()[:HOST_LABEL_LENGTH]
     if host and host != role:
         suffix = f"-{host}{suffix}"
-    # The command line takes a name with a colon or a slash for an address.
-    role, suffix = (re.sub(r"[:/\x00-\x1f\x7f]", "-", part) for part in (role, suffix))
-    end = suffix.encode(errors="replace")
-    return (role.encode(errors="replace")[: NAME_LENGTH - len(end)] + end).decode(errors="ignore")
+    role_bytes = _UNSAFE_IN_NAME.sub("-", role).encode(errors="replace")
+    suffix_bytes = _UNSAFE_IN_NAME.sub("-", suffix).encode(errors="replace")
+    name = role_bytes[: NAME_LENGTH - len(suffix_bytes)] + suffix_bytes
+    return name.decode(errors="ignore")  # The cut may have split a character.

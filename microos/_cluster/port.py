@@ -84,19 +84,25 @@ async def choose_host(
         SettingsError: If the settings would announce a loopback address to a remote seed.
         UnavailableError: If a seed is remote, but this host has no network address.
     """
-    bind, advertise = parse_port_range(settings.bind), parse_port_range(settings.advertise)
+    bind = parse_port_range(settings.bind)
+    advertise = parse_port_range(settings.advertise)
     seed = next(filter(is_remote_ip, peer_hosts(settings)), None)
-    if seed and is_loopback_host(host := advertise.host or bind.host):
+    configured_host = advertise.host or bind.host
+    if seed and is_loopback_host(configured_host):
         name = "advertise" if advertise.host else "bind"
         raise SettingsError(
             [
-                f"{name}: other machines can't reach this node at {host}, but the seed {seed} is "
-                f"not on loopback; remove `{name}` to use the local address that routes to the "
-                "seeds, or set it to this machine's network address"
+                f"{name}: other machines can't reach this node at {configured_host}, but the seed "
+                f"{seed} is not on loopback; remove `{name}` to use the local address that routes "
+                "to the seeds, or set it to this machine's network address"
             ]
         )
-    if bind.host not in LOOPBACK or (bind.host and advertise.host):
-        return settings
+
+    is_specific = bind.host not in LOOPBACK
+    is_wildcard = bool(bind.host) and not is_specific
+    if is_specific or (is_wildcard and advertise.host):
+        return settings  # There is nothing left to choose.
+
     host = LOOPBACK[bind.host]
     if is_networked(settings):
         host = await _find_host(settings, known_peers, observe) or host
@@ -106,7 +112,7 @@ async def choose_host(
             "the network is up, or set `bind` to a local address of the same IP version",
             reason="bind",
         )
-    if bind.host:
+    if is_wildcard:
         return settings.replace(advertise=str(PortRange(host)))
     return settings.replace(bind=str(replace(bind, host=host)))
 
@@ -118,42 +124,25 @@ async def _find_host(
 ) -> str:
     """Return this machine's address on the cluster's network, or "" to stay on loopback."""
     bind, advertise = port_ranges(settings)
-
-    def route_to(destinations: Iterable[str]) -> str:
-        routes = [
-            (source, destination)
-            for destination in filter(is_remote_ip, destinations)
-            if not bind.host or (":" in bind.host) == (":" in destination)
-            if is_remote_ip(source := source_address(destination))
-        ]
-        # A seed must advertise the address that it is listed under. Otherwise prefer IPv4, so that
-        # nodes with dual-stack seeds agree on an IP version.
-        routes.sort(key=lambda route: (route[0] != route[1], ":" in route[0]))
-        return routes[0][0] if routes else ""
-
     seeds = [host for host in peer_hosts(settings) if not is_loopback_host(host)]
-    if host := route_to([*seeds, advertise.host]):
+    if host := _route_to([*seeds, advertise.host], bind):
         return host
-    names = [seed for seed in seeds if not is_remote_ip(seed)]
-    resolved: dict[str, list[str]] = {}
 
-    async def look_up(name: str) -> None:
-        with suppress(OSError):
-            resolved[name] = [each.host for each in await SystemNetwork().resolve(name, 1)]
-            if route_to(resolved[name]):
-                nursery.cancel_scope.cancel()
-
-    with trio.move_on_after(LOOKUP_TIMEOUT):  # det: only real nodes choose their host
-        async with trio.open_nursery() as nursery:
-            for name in names:
-                nursery.start_soon(look_up, name)
-    found = [host for hosts in resolved.values() for host in hosts]
-    if host := route_to(found) or route_to(peer.host for peer in await known_peers()):
+    resolved = await _resolve([seed for seed in seeds if not is_remote_ip(seed)], bind)
+    seed_hosts = [host for hosts in resolved.values() for host in hosts]
+    if host := _route_to(seed_hosts, bind):
         return host
-    is_local = all(is_loopback_host(host) and host != OWN_HOST_ALIAS for host in found)
-    if is_local and len(resolved) == len(seeds) and not advertise.host:
+
+    peers = await known_peers()
+    if host := _route_to([peer.host for peer in peers], bind):
+        return host
+
+    # A seed that hasn't resolved may well be remote, so it rules out loopback.
+    are_all_local = len(resolved) == len(seeds) and all(map(_implies_local_cluster, seed_hosts))
+    if are_all_local and not advertise.host:
         return ""
-    host = route_to(ANYWHERE) or route_to(interface_addresses())
+
+    host = _route_to(ANYWHERE, bind) or _route_to(interface_addresses(), bind)
     # The cause and a wrong guess each have a warning, which names the right setting.
     log_event(
         observe,
@@ -169,6 +158,54 @@ async def _find_host(
     return host
 
 
+def _route_to(destinations: Iterable[str], bind: PortRange) -> str:
+    """Return the best local address that routes to one of the remote IP addresses, or ""."""
+    routes = []
+    for destination in filter(is_remote_ip, destinations):
+        if bind.host and _is_ipv6(bind.host) != _is_ipv6(destination):
+            continue  # The wildcard in `bind` has settled the IP version.
+        source = source_address(destination)
+        if is_remote_ip(source):
+            routes.append((source, destination))
+    if not routes:
+        return ""
+    best_source, _ = min(routes, key=_route_rank)
+    return best_source
+
+
+def _route_rank(route: tuple[str, str]) -> tuple[bool, bool]:
+    # A seed must advertise the address that it is listed under. Otherwise prefer IPv4, so that
+    # nodes with dual-stack seeds agree on an IP version.
+    source, destination = route
+    return source != destination, _is_ipv6(source)
+
+
+def _implies_local_cluster(seed_host: str) -> bool:
+    return is_loopback_host(seed_host) and seed_host != OWN_HOST_ALIAS
+
+
+def _is_ipv6(host: str) -> bool:
+    return ":" in host
+
+
+async def _resolve(names: Sequence[str], bind: PortRange) -> dict[str, list[str]]:
+    """Look up names concurrently, until one has a route or `LOOKUP_TIMEOUT` has passed."""
+    resolved: dict[str, list[str]] = {}
+
+    async def look_up(name: str) -> None:
+        with suppress(OSError):
+            addresses = await SystemNetwork().resolve(name, 1)  # Any port will do.
+            resolved[name] = [address.host for address in addresses]
+            if _route_to(resolved[name], bind):
+                nursery.cancel_scope.cancel()
+
+    with trio.move_on_after(LOOKUP_TIMEOUT):  # det: only real nodes choose their host
+        async with trio.open_nursery() as nursery:
+            for name in names:
+                nursery.start_soon(look_up, name)
+    return resolved
+
+
 def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
     """Return a client's settings without the first port, if that may be the address of a seed.
 
@@ -178,21 +215,25 @@ def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
     Raises:
         SettingsError: If the client needs a port and has no other.
     """
-    own, advertise = port_ranges(settings)
-    first = str(Address(advertise.host or own.host, advertise.first))
+    bind, advertise = port_ranges(settings)
+    first_address = str(Address(advertise.host or bind.host, advertise.first))
+    has_spare_ports = bind.first != bind.last
     seeds = with_join_token(settings).seeds
-    if first not in seeds:
+
+    if first_address not in seeds:
         # A name may lead to this host now or later, and a range can spare a port.
         named_ports = {parse_address(seed).port for seed in seeds if not is_ip_address(seed)}
-        if own.first == own.last or advertise.first not in named_ports:
-            return settings
-    elif needs_port and own.first == own.last:
-        name, ports = ("advertise", advertise) if advertise.host else ("bind", own)
+        if has_spare_ports and advertise.first in named_ports:
+            return without_first_port(settings)
+        return settings
+
+    if needs_port and not has_spare_ports:
+        name = "advertise" if advertise.host else "bind"
+        example = _example_range(advertise if advertise.host else bind)
         raise SettingsError(
             [
-                f"{name}: {first} is the address of a seed, so this client can't serve calls "
-                f"there; set `{name}` to another address, or to a range such as "
-                f"{_example_range(ports)}"
+                f"{name}: {first_address} is the address of a seed, so this client can't serve "
+                f"calls there; set `{name}` to another address, or to a range such as {example}"
             ]
         )
     return without_first_port(settings)
@@ -209,7 +250,8 @@ async def bind(
     Raises:
         UnavailableError: If all ports are in use, or the address doesn't belong to this host.
     """
-    clock, (configured, _) = runtime.clock, port_ranges(settings)
+    clock = runtime.clock
+    configured, _ = port_ranges(settings)
     bound = await _bind_free_port(runtime, settings, needs_port=needs_port)
     if bound is None and runtime.is_worker:
         log_event(runtime.observe, "info", "node.awaiting_port", bind=str(configured))
@@ -225,30 +267,38 @@ async def bind(
 async def _bind_free_port(
     runtime: Runtime, settings: Settings, *, needs_port: bool
 ) -> tuple[StreamListener, UdpSocket, Address] | None:
+    """Try each port once, and return what `bind` does, or None if all are in use."""
     configured, advertised = port_ranges(settings)
     host = configured.host or LOOPBACK[""]
     ports = list(configured.ports) if configured.first else []
-    if not (ports and needs_port):
-        ports += [0] * BIND_ATTEMPTS
+    if not ports or not needs_port:
+        ports += [0] * BIND_ATTEMPTS  # With port 0, the operating system chooses.
+
     for port in ports:
         try:
             listener, udp = await _listen(runtime.network, Address(host, port))
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 continue
-            is_foreign = error.errno == errno.EADDRNOTAVAIL
-            raise UnavailableError(
-                f"cannot listen on {configured}: {error.strerror or error}; set `bind` to "
-                + ("a local IP address" if is_foreign else "a different port"),
-                reason="bind",
-            ) from error
+            raise _bind_error(configured, error) from error
+
         bound = listener.address
-        if configured.first and not port:
+        public_port = bound.port
+        if port:
+            # The two ranges correspond port by port, as in a container's port mapping.
+            public_port = advertised.first + (port - configured.first)
+        elif configured.first:
             reason = f"{configured} is in use, but a client without services needs no fixed port"
             log_event(runtime.observe, "info", "node.random_port", port=bound.port, reason=reason)
-        public_port = advertised.first + port - configured.first if port else bound.port
         return listener, udp, Address(advertised.host or bound.host, public_port)
     return None
+
+
+def _bind_error(bind: PortRange, error: OSError) -> UnavailableError:
+    remedy = "a local IP address" if error.errno == errno.EADDRNOTAVAIL else "a different port"
+    return UnavailableError(
+        f"cannot listen on {bind}: {error.strerror or error}; set `bind` to {remedy}", reason="bind"
+    )
 
 
 async def _listen(network: Network, address: Address) -> tuple[StreamListener, UdpSocket]:

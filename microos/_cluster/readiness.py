@@ -118,8 +118,9 @@ class NodeReadiness:
         missing = self._members.gossip.core.seeds_missing()
         # A seed that has accepted the connection is about to send its member table.
         is_pending = any(each == NO_RESPONSE or each.outcome == "ok" for each in missing.values())
-        is_pending |= self._finder.seeds.is_resolving
-        return bool(missing) and len(self._members.all()) == 1 and not is_pending
+        if is_pending or self._finder.seeds.is_resolving:
+            return False
+        return bool(missing) and len(self._members.all()) == 1
 
     async def wait_ready(self, timeout: float = inf) -> None:
         """Wait until this node has joined the Raft group and caught up.
@@ -139,39 +140,53 @@ class NodeReadiness:
             return ""
         if not self._current.caught_up.is_set():
             return self.reason() or "not ready yet"
-        unmet = [(missing, what) for missing in self._unmet if (what := missing())]
-        self._unmet = [missing for missing, _ in unmet]
-        if not unmet:
+        descriptions = []
+        still_unmet = []
+        for missing in self._unmet:
+            if description := missing():
+                descriptions.append(description)
+                still_unmet.append(missing)
+        self._unmet = still_unmet  # A condition latches once it is met.
+        if not descriptions:
             self.has_data.set()
-        return "; ".join(what for _, what in unmet)
+        return "; ".join(descriptions)
 
     def reason(self) -> str:
         """Return why this node can't serve requests, or an empty string if it can."""
-        local, group, is_ready = self._local, self._current.group, self._current.caught_up.is_set()
         if self.disk_problem:
             return self.disk_problem
+        group = self._current.group
+        is_caught_up = self._current.caught_up.is_set()
         if group is not None:
             if group.storage != "ok":
                 return group.reason()
-            if is_ready and group.leader:
+            if is_caught_up and group.leader:
                 return ""
             if isinstance(group, ClientGroup) and group.stream.is_receiving:
-                return group.reason()
+                return group.reason()  # A member is responding, so the seeds aren't to blame.
+            if is_caught_up:
+                return "; ".join([*self._seed_problems(), group.reason()])
+        return self._reason_not_joined(is_caught_up=is_caught_up)
+
+    def _reason_not_joined(self, *, is_caught_up: bool) -> str:
+        """Explain why this node has no Raft group, or hasn't caught up with it."""
+        local = self._local
+        group = self._current.group
         problems = self._seed_problems()
-        if self.unreachable and not is_ready:
+        if self.unreachable and not is_caught_up:
             problems.insert(0, self.unreachable)
-        if isinstance(group, ClientGroup) and group.problem and not is_ready:
+        if isinstance(group, ClientGroup) and group.problem:
             problems.append(group.problem)
-        if group is None or (local.never_holds_log and not is_ready):
+
+        if group is None or local.never_holds_log:
             waiting = self._finder.waiting(seeds_ok=not problems)
             return f"no cluster found yet: {'; '.join([*problems, waiting])}"
-        if not is_ready and local.files.quarantined:
+        if local.files.quarantined:
             return (
                 "rejoining the cluster after the Raft log was quarantined: "
                 f"{local.files.quarantined}"
             )
-        reason = "; ".join([*problems, group.reason()])
-        return reason if is_ready else f"still joining the Raft group: {reason}"
+        return f"still joining the Raft group: {'; '.join([*problems, group.reason()])}"
 
     def report_disk(self, diagnostic: DiskFull | DiskWritable) -> None:
         """Record and log whether the disk has enough space to create the Raft log."""
@@ -190,14 +205,17 @@ class NodeReadiness:
 
     async def log_waiting(self) -> None:
         """Log why this node isn't ready or has no leader. Seed problems skip the usual delay."""
-        # The reason alternates as a client tries one member after another.
-        healthy_at, logged = self._clock.now(), deque[str](maxlen=16)
-        is_dns_reported = False
+        healthy_at = self._clock.now()
         first_dials_end = self._clock.now() + DIAL_TIMEOUT
+        # Remember several reasons, because they alternate as a client tries each member in turn.
+        logged = deque[str](maxlen=16)
+        is_dns_reported = False
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
-            reason, now = self.reason(), self._clock.now()
+            reason = self.reason()
+            now = self._clock.now()
             unresolved = self._finder.seeds.resolution_problem()
+
             if not reason:
                 healthy_at = now
                 logged.clear()
@@ -206,20 +224,28 @@ class NodeReadiness:
                         self._telemetry.emit, "warning", "node.seeds_unresolved", problem=unresolved
                     )
                     is_dns_reported = True
-            elif self.unreachable and self.unreachable in reason:
-                continue  # It has been logged, and the rest of the reason is only a symptom.
-            elif now < first_dials_end and self._awaits_a_seed():
+                continue
+
+            if reason in logged or self._has_own_event(reason):
+                continue
+            if now < first_dials_end and self._awaits_a_seed():
                 continue  # The reason would say that the connection has timed out.
-            elif reason not in logged and self.storage == "ok":  # Storage has its own events.
-                has_problem = not self._current.caught_up.is_set() and self._seed_problems()
-                # A worker's only seeds may be its siblings, which exit whenever they are recycled.
-                settings = self._local.settings
-                if settings.raft.observer and not settings.seeds:
-                    has_problem = False
-                if has_problem or now - healthy_at > LOG_WAITING_AFTER:
-                    log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
-                    logged.append(reason)
-                    is_dns_reported |= bool(unresolved)
+            if self._is_kept_out_by_seeds() or now - healthy_at > LOG_WAITING_AFTER:
+                log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
+                logged.append(reason)
+                if unresolved:
+                    is_dns_reported = True
+
+    def _has_own_event(self, reason: str) -> bool:
+        """Return whether the cause has been logged elsewhere, so that `reason` is a symptom."""
+        is_unreachable = bool(self.unreachable) and self.unreachable in reason
+        return is_unreachable or self.storage != "ok"
+
+    def _is_kept_out_by_seeds(self) -> bool:
+        settings = self._local.settings
+        if settings.raft.observer and not settings.seeds:
+            return False  # A worker's siblings are its only seeds, and exit when they are recycled.
+        return not self._current.caught_up.is_set() and bool(self._seed_problems())
 
     def _awaits_a_seed(self) -> bool:
         """Return whether the first attempt to reach some seed has no outcome yet."""
@@ -227,7 +253,8 @@ class NodeReadiness:
         return any(outcome is NO_RESPONSE for outcome in outcomes)
 
     def _seed_problems(self) -> list[str]:
-        local, seeds = self._local, self._finder.seeds
+        local = self._local
+        seeds = self._finder.seeds
         problems = seeds.problems(
             local.address, local.name, self._members.gossip.core.seeds_missing()
         )

@@ -84,25 +84,29 @@ class Tunnel:
         self.peer = peer
         self._send = send
         self._forget = forget
-        self._sent = self._acknowledged = self._read = 0
+        # These three are offsets in the stream, in bytes.
+        self._sent = 0
+        self._acknowledged = 0
+        self._read = 0
         self._buffer = bytearray()
-        self._has_ended = self._is_broken = self._is_closed = False
+        self._has_ended = False
+        """Whether the other end has closed the tunnel."""
+        self._is_broken = False
+        self._is_closed = False
         self._changed = trio.lowlevel.ParkingLot()
 
     def receive(self, frame: RendezvousFrame) -> None:
         """Handle a frame from the other end."""
-        buffered = len(self._buffer)
+        is_in_order = frame.offset == self._read + len(self._buffer)
+        fits_window = len(self._buffer) + len(frame.data) <= WINDOW
         if frame.kind is RendezvousKind.ACK:
+            # An acknowledgment of data that was never sent must not widen the window.
             self._acknowledged = max(self._acknowledged, min(frame.offset, self._sent))
-        elif (
-            frame.kind is RendezvousKind.DATA
-            and frame.offset == self._read + buffered
-            and buffered + len(frame.data) <= WINDOW
-        ):
+        elif frame.kind is RendezvousKind.DATA and is_in_order and fits_window:
             self._buffer += frame.data
             self._has_ended = not frame.data
         else:
-            self.reset()
+            self.reset()  # Nothing is retransmitted, so a gap is as final as a `RESET`.
         self._changed.unpark_all()
 
     def reset(self) -> None:
@@ -111,7 +115,8 @@ class Tunnel:
         self._changed.unpark_all()
 
     def send_nowait(self, data: Buffer) -> int:
-        part = bytes(data[: WINDOW - (self._sent - self._acknowledged)])
+        room = WINDOW - (self._sent - self._acknowledged)
+        part = bytes(data[:room])
         if self._is_closed or self._is_broken or not part:
             return 0
         if not self._send(RendezvousKind.DATA, self._sent, part):
@@ -123,7 +128,8 @@ class Tunnel:
         await trio.lowlevel.checkpoint()
         rest = memoryview(data)
         while True:
-            rest = rest[self.send_nowait(rest) :]
+            sent = self.send_nowait(rest)
+            rest = rest[sent:]
             self._require_open()
             if not rest:
                 return
@@ -189,29 +195,39 @@ class Rendezvous:
         self._changed = trio.lowlevel.ParkingLot()
 
     async def dial(
-        self, address: Address, leaf_id: NodeId, mediators: Sequence[NodeId], own: Address | None
+        self,
+        address: Address,
+        leaf_id: NodeId,
+        mediators: Sequence[NodeId],
+        own_address: Address | None,
     ) -> DialResult:
         """Try to get a link to a leaf, and return the result of the direct dial.
 
         Args:
-            own: This node's address, or None if it is a leaf too.
+            own_address: This node's address, or None if it is a leaf too.
         """
         result = DialResult("timeout")
-        has_failed = trio.Event()
+        has_returned = trio.Event()
 
         async def dial_directly() -> None:
             nonlocal result
             result = await self._links.dial(address, leaf_id, self._timeout)
-            has_failed.set()
+            has_returned.set()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(dial_directly)
             with self._clock.timeout_at(self._clock.now() + HEAD_START):
-                await has_failed.wait()
+                await has_returned.wait()
             if self._links.is_linked(leaf_id):
                 return result
-            request = RendezvousFrame(RendezvousKind.REVERSE, leaf_id, address=own)
-            asked = self._asked[leaf_id] = {n for n in mediators if self._send(n, request)}
+
+            request = RendezvousFrame(RendezvousKind.REVERSE, leaf_id, address=own_address)
+            asked = set()
+            for mediator_id in mediators:
+                if self._send(mediator_id, request):
+                    asked.add(mediator_id)
+            # `receive` and `link_changed` remove each mediator that turns out to be of no use.
+            self._asked[leaf_id] = asked
             # The leaf may need one dial to find out that it must use a tunnel.
             with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
                 while asked and not self._links.is_linked(leaf_id):
@@ -244,19 +260,28 @@ class Rendezvous:
         elif key in self._tunnels:
             self._tunnels[key].receive(frame)
         elif frame.kind is RendezvousKind.REVERSE:
-            is_new = not (frame.peer in self._reversing or frame.peer == self._local.node_id)
-            if is_new and len(self._reversing) < limits.HANDSHAKES_MAX:
-                self._reversing.add(frame.peer)
-                self._tasks.spawn(lambda: self._reverse(frame.peer, frame.address, sender))
+            self._start_reversing(frame, sender)
         elif frame.kind is RendezvousKind.OPEN and not self._local.is_untrusted:
-            self._links.adopt(self._create_tunnel(*key))
+            self._links.adopt(self._create_tunnel(sender, frame.peer, frame.tunnel))
         elif frame.kind is RendezvousKind.RESET and not frame.tunnel:
+            # This is the response to our `REVERSE`: the mediator has no link to the leaf.
             self._asked.get(frame.peer, set()).discard(sender)
             self._changed.unpark_all()
         elif frame.data and not self._local.is_untrusted:
+            # The peer is still writing to a tunnel that we have closed.
             self._send(sender, RendezvousFrame(RendezvousKind.RESET, frame.peer, frame.tunnel))
 
+    def _start_reversing(self, request: RendezvousFrame, mediator_id: NodeId) -> None:
+        dialer_id = request.peer
+        # The dialer sends its request through every mediator, and one connection is enough.
+        if dialer_id in self._reversing or dialer_id == self._local.node_id:
+            return
+        if len(self._reversing) < limits.HANDSHAKES_MAX:
+            self._reversing.add(dialer_id)
+            self._tasks.spawn(lambda: self._reverse(dialer_id, request.address, mediator_id))
+
     def _forward(self, frame: RendezvousFrame, sender: NodeId) -> None:
+        """Pass a frame on as the mediator, or tell its sender that this is impossible."""
         forwarded = msgspec.structs.replace(frame, peer=sender, is_forwarded=True)
         if self._links.is_linked(frame.peer) and self._send(frame.peer, forwarded):
             self._local.runtime.counters["links.tunneled_bytes"] += len(frame.data)
@@ -267,13 +292,14 @@ class Rendezvous:
             self._send(sender, reset)
 
     async def _reverse(self, node_id: NodeId, address: Address | None, mediator_id: NodeId) -> None:
+        """Connect to a dialer as the leaf: directly if possible, or else through a tunnel."""
         links = self._links
         try:
             if address is not None:
                 result = await links.dial(address, node_id, self._timeout)
                 if result.outcome == "ok" or self._local.is_untrusted:
                     return
-            number = self._random.randrange(1 << 62) + 1
+            number = self._random.randrange(1 << 62) + 1  # 0 means no tunnel.
             tunnel = self._create_tunnel(mediator_id, node_id, number)
             self._send(mediator_id, RendezvousFrame(RendezvousKind.OPEN, node_id, number))
             result = await links.dial(tunnel.peer, node_id, self._timeout, stream=tunnel)
@@ -289,7 +315,8 @@ class Rendezvous:
 
         key = mediator_id, peer_id, number
         address = self._links.address_of(mediator_id) or Address("", 0)
-        tunnel = self._tunnels[key] = Tunnel(address, send, lambda: self._tunnels.pop(key))
+        tunnel = Tunnel(address, send, forget=lambda: self._tunnels.pop(key))
+        self._tunnels[key] = tunnel
         return tunnel
 
     def _send(self, node_id: NodeId, frame: RendezvousFrame) -> bool:

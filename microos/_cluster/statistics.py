@@ -129,7 +129,8 @@ def link_queues(
     """Yield statistics for each link's send queue, named after the peer."""
     names = names_of(members)
     for node_id, outbox in outboxes.items():
-        name, bound = f"links.{names.get(node_id, node_id)}", limits.LINK_OUTBOX_FRAMES
+        name = f"links.{names.get(node_id, node_id)}"
+        bound = limits.LINK_OUTBOX_FRAMES
         yield QueueStatistics(name, len(outbox), bound, "reject", outbox.drops)
 
 
@@ -141,7 +142,9 @@ def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberH
     """
     if not configuration.voters:
         return 0
-    able = {node_id for node_id, view in group.items() if view.state == "alive" and view.writable}
+    able = {
+        node_id for node_id, health in group.items() if health.state == "alive" and health.writable
+    }
     return max(0, failure_tolerance(configuration, able))
 
 

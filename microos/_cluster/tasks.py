@@ -54,12 +54,14 @@ class NodeTasks:
         self._held = []
 
     def release_application(self) -> None:
-        tasks, self._held = self._held, None
+        tasks = self._held
+        self._held = None
         for task in tasks or ():
             self.spawn(task)
 
     def start_registered(self) -> None:
-        tasks, self._on_start = self._on_start, None
+        tasks = self._on_start
+        self._on_start = None
         for task in tasks or ():
             self.spawn(task)
 

@@ -23,9 +23,10 @@ class NodeTelemetry:
     """A node's metric registry, span recorder and diagnostic event bus."""
 
     def __init__(self, local: LocalNode, tasks: NodeTasks) -> None:
-        self._runtime = runtime = local.runtime
+        runtime = local.runtime
+        self._runtime = runtime
         self._tasks = tasks
-        self._followers: dict[type, list[Callable[[Any], None]]] = {}
+        self._subscribers: dict[type, list[Callable[[Any], None]]] = {}
         self._queues: list[Callable[[], tuple[QueueStatistics, ...]]] = []
         self.metrics = NodeRegistry()
         self.cluster_collectors: dict[str, ClusterCollector] = {}
@@ -46,11 +47,11 @@ class NodeTelemetry:
 
     def subscribe(self, kind: type[T], callback: Callable[[T], None]) -> None:
         """Call `callback` with each diagnostic event or state machine event of this exact type."""
-        self._followers.setdefault(kind, []).append(callback)
+        self._subscribers.setdefault(kind, []).append(callback)
 
     def publish(self, event: object) -> None:
         """Pass an event to its subscribers without logging it."""
-        for callback in self._followers.get(type(event), ()):
+        for callback in self._subscribers.get(type(event), ()):
             callback(event)
 
     def internal_error(self, source: str, error: Exception) -> None:
@@ -59,7 +60,7 @@ class NodeTelemetry:
         The node keeps running, unless the exception indicates a broken invariant.
         """
         if isinstance(error, AssertionError):
-
+            # An exception in one of the node's tasks stops the node, wherever we were called from.
             async def crash() -> None:
                 raise error
 

@@ -134,10 +134,11 @@ class NodeTransport:
         )
 
     def _create_tls(self) -> TlsSessionFactory | None:
+        """Return the TLS context for links, or None without a secret and join tokens."""
         local = self._local
         if local.credentials is not None:
-            label, private = local.settings.cluster, local.credentials.private
-            return admission_tls(local.runtime, label, local.node_id, private)
+            private = local.credentials.private
+            return admission_tls(local.runtime, local.settings.cluster, local.node_id, private)
         if self._keyring is None:
             return None
         # Import lazily, because OpenSSL is slow to load and is only needed if a cluster secret is
@@ -178,8 +179,11 @@ class NodeTransport:
     def _create_gossip(self) -> GossipDriver:
         local = self._local
         settings = local.settings
-        role = {CLIENT: LEAF} if settings.client else {OBSERVER: ""}
-        labels = role if local.never_holds_log else {}
+        labels = {}
+        if settings.client:
+            labels[CLIENT] = LEAF
+        elif settings.raft.observer:
+            labels[OBSERVER] = ""
         return GossipDriver(
             runtime=local.runtime,
             core=Gossip(
@@ -215,8 +219,8 @@ class NodeTransport:
         else:
             linked = self.gossip.core.anchors(node_id)
         mediators = [mediator_id for mediator_id in linked if mediator_id != local.node_id]
-        own = None if self._address_book.is_leaf(local.node_id) else local.address
-        return await self._rendezvous.dial(address, node_id, mediators, own)
+        own_address = None if self._address_book.is_leaf(local.node_id) else local.address
+        return await self._rendezvous.dial(address, node_id, mediators, own_address)
 
     def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
         # Send all Raft messages at urgent priority to preserve their order. They can't starve other
@@ -279,39 +283,52 @@ class NodeTransport:
 
     def _admit(self, hello: Hello, certified_key: bytes) -> str:
         """Return the reason to reject a link, or an empty string."""
-        if self._registered is not None and (
-            objection := self._registered.rejection_reason(hello, certified_key)
-        ):
-            self._counters[f"admission.{objection}"] += 1
-            self.links.reports.foreign(hello.address, objection)
-            return objection
+        if self._registered is not None:
+            objection = self._registered.rejection_reason(hello, certified_key)
+            if objection:
+                self._counters[f"admission.{objection}"] += 1
+                self.links.reports.foreign(hello.address, objection)
+                return objection
+
+        # A client can invent any number of node IDs, and would use up the members' links.
         if is_untrusted(hello.node_id):
-            # A client can invent any number of node IDs, and would use up the members' links.
-            others = [n for n in self._connected() if n != hello.node_id]
-            siblings = [*map(registered_id, others)].count(registered_id(hello.node_id))
+            siblings = self._count_siblings(hello.node_id)
             if siblings >= limits.CLIENT_PROCESSES_MAX:
                 return "too_many_processes"
-        ours, theirs = self._local.cluster_id, hello.cluster
+
         if self._is_unreachable_from(hello.address):
             return "loopback"
-        if not ours or not theirs or theirs == ours:
-            return ""
-        is_new = theirs not in self._other_clusters
-        if is_new and len(self._other_clusters) >= OTHER_CLUSTERS_MAX:
+
+        # A node that has no cluster yet may connect to any, because that is how it joins.
+        our_cluster = self._local.cluster_id
+        if our_cluster and hello.cluster and hello.cluster != our_cluster:
+            self._record_other_cluster(hello)
             return "other_cluster"
+        return ""
+
+    def _count_siblings(self, client_id: NodeId) -> int:
+        """Return how many other processes of an untrusted client's machine are connected."""
+        machine_id = registered_id(client_id)
+        others = [node_id for node_id in self._connected() if node_id != client_id]
+        return sum(1 for node_id in others if registered_id(node_id) == machine_id)
+
+    def _record_other_cluster(self, hello: Hello) -> None:
+        """Remember a foreign cluster for the statistics, and log its first appearance."""
+        is_new = hello.cluster not in self._other_clusters
+        if is_new and len(self._other_clusters) >= OTHER_CLUSTERS_MAX:
+            return
         address = str(hello.address)
-        self._other_clusters[theirs] = self._clock.now(), f"{hello.name} ({address})"
+        self._other_clusters[hello.cluster] = self._clock.now(), f"{hello.name} ({address})"
         if is_new:
             log_event(
                 self._telemetry.emit,
                 "warning",
                 "node.other_cluster",
-                ours=ours.hex(),
-                theirs=theirs.hex(),
+                ours=self._local.cluster_id.hex(),
+                theirs=hello.cluster.hex(),
                 name=hello.name,
                 address=address,
             )
-        return "other_cluster"
 
     def _is_unreachable_from(self, peer: Address) -> bool:
         """Return whether joining `peer` would announce a loopback address to other machines."""
@@ -341,20 +358,20 @@ class NodeTransport:
             self._counters["frames.too_early"] += 1
 
     def _on_link_diagnostic(self, diagnostic: LinkDiagnostic) -> None:
+        """Tell the protocols about a change of a link, and then report it."""
         if isinstance(diagnostic, LinkUp | LinkLost | DialFailed):
             self._rendezvous.link_changed(diagnostic.node_id)
         match diagnostic:
             case LinkUp():
                 self.calls.link_up(diagnostic.node_id, diagnostic.boot, diagnostic.service)
             case LinkLost():
-                if not is_untrusted(diagnostic.node_id):
+                if not is_untrusted(diagnostic.node_id):  # Such a client doesn't gossip.
                     self.gossip.link_lost(diagnostic.node_id, diagnostic.boot, diagnostic.clean)
                 self.calls.link_lost(diagnostic.node_id, diagnostic.boot)
             case DialFailed():
                 self.calls.dial_failed(diagnostic.node_id, diagnostic.outcome)
-                if diagnostic.outcome == "rejected:revoked" and not is_untrusted(
-                    diagnostic.node_id
-                ):
+                is_revoked = diagnostic.outcome == "rejected:revoked"
+                if is_revoked and not is_untrusted(diagnostic.node_id):
                     # A revoked member rarely receives the log entry, so it can't tell its clients.
                     for client_id in filter(is_untrusted, self._connected()):
                         self.links.close(client_id, "leave")
@@ -369,6 +386,7 @@ class NodeTransport:
         match diagnostic:
             case MemberDied():
                 self.calls.died(diagnostic.node_id)
+                # Each data path has calls of its own in flight, in its own thread.
                 for path in list(self.paths.open):
                     path.scheduler.call_threadsafe(partial(path.calls.died, diagnostic.node_id))
             case MemberJoined() | MemberRestarted() | MemberRefuted():

@@ -109,51 +109,65 @@ async def backup(
         events: The event log to include, or None to leave events out.
         buckets: The names of the durable buckets.
     """
-    numbers: tuple[int, ...] = (
-        STATE_MACHINES if events is None else (*STATE_MACHINES, *EVENT_STATE_MACHINES)
-    )
     has_log = node.log.is_local
+    numbers = list(STATE_MACHINES)
+    if events is not None:
+        numbers += EVENT_STATE_MACHINES
     if has_log:
         numbers += (*BUCKET_STATE_MACHINES, TaskStateMachine.number)
     epoch, mark, state = await node.epochs.copy_state(numbers, stale=stale, timeout=timeout)
-    if not has_log and not buckets.names:
-        empty = CompositeStateMachine(epoch, (durable_state_machine.DurableStateMachine(), buckets))
-        state += empty.snapshot_only(BUCKET_STATE_MACHINES)
-    elif not has_log and stale:  # Last resort if every Raft log replica has been lost.
-        log_event(
-            node.telemetry.emit,
-            "warning",
-            "node.backup_incomplete",
-            missing_buckets=tuple(sorted(buckets.names)),
-        )
-    elif not has_log:
-        raise UnavailableError(
-            f"node {node.name!r} is an observer and doesn't store durable buckets; back up a voter "
-            "instead (`microos status` lists them)"
-        )
     if not has_log:
+        state += _observer_buckets(node, epoch, buckets, stale=stale)
         # An observer can't tell whether there are tasks. A restore leaves them as they are.
         log_event(node.telemetry.emit, "warning", "node.backup_lacks_tasks")
+
     chunks = [encode(BackupHeader(epoch, len(state))), *state]
-    size = sum(map(len, chunks))
     if events is not None:
-        for closed in list(events.state_machine.closed):
-            chunk = await events.load(closed)
-            if chunk is not None:
-                chunks.append(encode(EventFile(closed.file, chunk.encode())))
-                size += len(chunks[-1])
-            if size > limits.SNAPSHOT_MAX:
-                raise LimitError(
-                    "the event data exceeds the backup size limit of "
-                    f"{limits.SNAPSHOT_MAX // limits.MIB} MiB; exclude events from the backup, or "
-                    "reduce their retention with `microos event retention`"
-                )
+        chunks += await _event_files(events, room=limits.SNAPSHOT_MAX - sum(map(len, chunks)))
+
     data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
     if node.keyring is None:
         return data
     encrypt = partial(node.keyring.encrypt_value, data, node.runtime.entropy(12), _CONTEXT)
     encrypted: bytes = await node.runtime.work(encrypt)
     return encrypted
+
+
+def _observer_buckets(
+    node: Kernel, epoch: int, buckets: durable_state_machine.DurableNames, *, stale: bool
+) -> list[bytes]:
+    """Return the chunks for the durable buckets on an observer, which only knows their names."""
+    if not buckets.names:
+        # Record that there are none, or a restore would keep those of the restoring cluster.
+        empty = CompositeStateMachine(epoch, (durable_state_machine.DurableStateMachine(), buckets))
+        return empty.snapshot_only(BUCKET_STATE_MACHINES)
+    if not stale:
+        raise UnavailableError(
+            f"node {node.name!r} is an observer and doesn't store durable buckets; back up a voter "
+            "instead (`microos status` lists them)"
+        )
+    # An incomplete backup is the last resort if every Raft log replica has been lost.
+    missing = tuple(sorted(buckets.names))
+    log_event(node.telemetry.emit, "warning", "node.backup_incomplete", missing_buckets=missing)
+    return []
+
+
+async def _event_files(events: EventLog, room: int) -> list[bytes]:
+    """Return the encoded `EventFile`s, or raise `LimitError` if they exceed `room` bytes."""
+    files = []
+    for closed in list(events.state_machine.closed):  # The list can change while we are loading.
+        chunk = await events.load(closed)
+        if chunk is not None:
+            file = encode(EventFile(closed.file, chunk.encode()))
+            files.append(file)
+            room -= len(file)
+        if room < 0:
+            raise LimitError(
+                "the event data exceeds the backup size limit of "
+                f"{limits.SNAPSHOT_MAX // limits.MIB} MiB; exclude events from the backup, or "
+                "reduce their retention with `microos event retention`"
+            )
+    return files
 
 
 async def restore(
@@ -170,22 +184,22 @@ async def restore(
         decode = partial(_decode_backup, node.keyring, data, allow_unauthenticated)
         mark, header, chunks = await node.runtime.work(decode)
         files = [_decode_file(chunk) for chunk in chunks[header.state :]]
+        data_by_name = {file.name: file.data for file in files}
         await node.epochs.replace_state(
             chunks[: header.state],
             after=header.epoch,
             time=mark.time,
-            on_replaced=lambda: events.state_machine.receive(
-                {file.name: file.data for file in files}
-            ),
+            on_replaced=lambda: events.state_machine.receive(data_by_name),
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:
-        reason = (
-            "the file is corrupt; use a different backup" if error.reason == "damaged" else error
-        )
-        rejections.record("reject backup", "restore", str(reason).partition(";")[0])
+        problem = str(error)
+        if error.reason == "damaged":
+            problem = "the file is corrupt; use a different backup"
+        cause, _, _ = problem.partition(";")  # The audit trail doesn't need the remedy.
+        rejections.record("reject backup", "restore", cause)
         raise RejectedError(
-            f"the backup cannot be restored; nothing was changed: {reason}",
+            f"the backup cannot be restored; nothing was changed: {problem}",
             reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",
         ) from error
 

@@ -18,9 +18,7 @@ from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._endpoints.endpoint import BoundContract, JsonContract, TypedContract
-from microos._endpoints.remote import (
-    CallOptions,
-)
+from microos._endpoints.remote import CallOptions
 from microos._endpoints.stream import Stream, call_with_arguments, wrap_iterators
 from microos._execution.handle import current_front_end, in_caller
 from microos._execution.scheduler import Scheduler, TaskScheduler
@@ -62,6 +60,7 @@ class CallStarter:
         timeout, key, only = options
         front_end = current_front_end.get()
         if front_end is not None and front_end.is_blocking:
+            # A thread passes a stream as a plain iterator, but the call needs an async one.
             arguments = wrap_iterators(arguments, front_end)
             if keywords:
                 wrapped = wrap_iterators((*keywords.values(),), front_end)
@@ -108,14 +107,18 @@ class CallStarter:
         key: str | None,
         only: InstanceSelector | None,
     ) -> Any:
+        """Start a call that takes a stream, returns one, or both."""
         if timeout is None and contract.timeout is None:
-            timeout = math.inf
+            timeout = math.inf  # `rpc.timeout` doesn't apply to streams.
         path = self._kernel.paths.for_streams(current_front_end.get())
         scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
 
-        def route(*call: Any, streams: CallerStreams) -> Coroutine[Any, Any, Any]:
-            return self._routing.call_on(path, *call, timeout, key, only, streams)
+        def route(
+            callee: Any, arguments: tuple[Any, ...], *, streams: CallerStreams
+        ) -> Coroutine[Any, Any, Any]:
+            return self._routing.call_on(path, callee, arguments, timeout, key, only, streams)
 
+        # Each step below wraps `call`, and supplies some of the arguments that `route` needs.
         call: Callable[..., Any] = route
         if stream is not None:
             encode = contract.encode_item
@@ -138,11 +141,14 @@ class CallStarter:
         key: str | None,
         only: InstanceSelector | None,
     ) -> Any:
-        run, call = self._kernel.paths.run, self._routing.call_on
+        run = self._kernel.paths.run
+        call = self._routing.call_on
         if self._has_middleware:
             return await run(call, contract, arguments, timeout, key, only, None, needs_loop=True)
+        # Without middleware, nothing else needs the values, so they stay in the caller's thread.
         body = contract.encode(arguments)
-        return contract.decode(await run(call, contract.encoded, (body,), timeout, key, only, None))
+        response = await run(call, contract.encoded, (body,), timeout, key, only, None)
+        return contract.decode(response)
 
     def _stream(
         self, scheduler: Scheduler, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]

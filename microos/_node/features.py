@@ -165,19 +165,7 @@ def build_features(
     )
 
     # Buckets, which live in the ring, in the Raft log or on an external engine.
-    ring_store = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-    engines = None
-    if settings.kv.backend or settings.kv.backends:
-        engines = BucketEngines(kernel, ring_store)
-    durable_store = DurableStore(kernel, engines.require_embedded if engines else do_nothing)
-    losses = DataLossReporter(kernel, ring_store)
-    if not settings.client:
-        SavedKeys(kernel, ring_store, losses.report_now)
-    near_cache = NearCache(kernel, ring_store.watches)
-    buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)
-    kv = Kv(kernel, buckets, losses.state_machine)
-    if settings.ring.participate:
-        StoreGateway(kernel, ring_store, durable_store).serve()
+    buckets, kv = _build_store(kernel)
 
     # Background tasks.
     task_store = TaskStore(kernel)
@@ -244,12 +232,7 @@ def build_features(
         task_inspector=task_inspector,
     )
     monitor = Monitor(kernel, discovery, inventory, health_reports, HealthEvaluator(sources))
-    if not kernel.local.never_holds_log:
-        InventoryRecorder(kernel, discovery, inventory).register()
-    if settings.event.platform and settings.client:
-        ClientEventSender(kernel).register()
-    elif settings.event.platform:
-        PlatformEvents(kernel, event_parts.writer, kernel.name).register()
+    _register_recorders(kernel, discovery, inventory, event_parts)
 
     return Features(
         auth=auth,
@@ -286,6 +269,43 @@ def build_features(
         task_store=task_store,
         task_worker=task_worker,
     )
+
+
+def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
+    """Create the three places where a bucket can live, and the interfaces to them."""
+    settings = kernel.settings
+    ring_store = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
+    if settings.kv.backend or settings.kv.backends:
+        engines = BucketEngines(kernel, ring_store)
+        durable_store = DurableStore(kernel, engines.require_embedded)
+    else:
+        engines = None
+        durable_store = DurableStore(kernel, do_nothing)
+
+    losses = DataLossReporter(kernel, ring_store)
+    if not settings.client:
+        SavedKeys(kernel, ring_store, losses.report_now)  # It registers itself with the kernel.
+    near_cache = NearCache(kernel, ring_store.watches)
+    buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)
+    kv = Kv(kernel, buckets, losses.state_machine)
+    if settings.ring.participate:
+        StoreGateway(kernel, ring_store, durable_store).serve()
+    return buckets, kv
+
+
+def _register_recorders(
+    kernel: Kernel, discovery: Discovery, inventory: Inventory, event_parts: EventParts
+) -> None:
+    """Register the parts that write changes of the cluster to the inventory and the event log."""
+    settings = kernel.settings
+    if not kernel.local.never_holds_log:
+        InventoryRecorder(kernel, discovery, inventory).register()
+    if not settings.event.platform:
+        return
+    if settings.client:
+        ClientEventSender(kernel).register()
+    else:
+        PlatformEvents(kernel, event_parts.writer, kernel.name).register()
 
 
 def _child_processes(

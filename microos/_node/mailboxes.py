@@ -95,7 +95,10 @@ class _Mailbox:
         """The number of expired messages that the next sweep has yet to log."""
 
     def drop_expired(self, now: float) -> None:
-        while self.messages and self.messages[0][0] <= now:
+        while self.messages:
+            expires_at, _ = self.messages[0]
+            if expires_at > now:
+                return
             self.messages.popleft()
             self.expired += 1
 
@@ -188,11 +191,13 @@ class Mailboxes:
         topic = self._topic("process", address)
         number = next(self._numbers)
         request = msgspec.structs.replace(request, sender=self.address, number=number)
-        self._replies[number], arrivals = trio.open_memory_channel(inf)
+        send_reply, arrivals = trio.open_memory_channel[MailboxReply](inf)
+        self._replies[number] = send_reply
         deadline = self._clock.now() + timeout
         replies: list[MailboxReply] = []
         try:
             expected = await self._bus.publish(topic, encode(request))
+            # A process that stops will never reply, so keep counting those that are left.
             while len(replies) < min(expected, self._bus.count_receivers(topic)):
                 if self._clock.now() >= deadline:
                     raise UncertainError(
@@ -205,7 +210,8 @@ class Mailboxes:
         finally:
             del self._replies[number]
 
-        if len(replies) < expected:  # Tell a process that has stopped from an outage.
+        if len(replies) < expected:
+            # A receiver has vanished. That is fine if it has stopped, but not if we are cut off.
             await self._bus.require_cluster(action, max(0.0, deadline - self._clock.now()))
         for reply in replies:
             if reply.error:
@@ -254,7 +260,7 @@ class Mailboxes:
                 self._clear()
 
         async def send_reply() -> None:
-            if subscription is not None:
+            if subscription is not None:  # `add` promises that every sender knows of it.
                 await self._bus.wait_known(subscription)
             await self._bus.publish(self._topic("process", request.sender), encode(reply))
 
@@ -306,6 +312,7 @@ class Mailboxes:
             del self._memberships[key]
 
     def _fan_out(self, key: tuple[str, str], data: bytes) -> None:
+        """Deliver a group's message to the local members that one subscription serves."""
         message = _decode_group_message(data)
         group, _ = key
         now = self._clock.now()
@@ -316,13 +323,17 @@ class Mailboxes:
             if not is_private(name):
                 action = f"send a message for group {group} to channel {name}"
                 self._spawn(action, partial(self._forward, name, message))
-            elif not self._put(name, message) and self._note_overflow(name):
+                continue
+            is_delivered = self._put(name, message)
+            if not is_delivered and self._note_overflow(name):
                 overflowed.append(name)
         if overflowed:
             logger.warning(
                 "dropping messages for %d of the channels in group %s, such as %s, which are over "
                 "capacity; their consumers are too slow, or have ended without group_discard",
-                *(len(overflowed), group, overflowed[0]),
+                len(overflowed),
+                group,
+                overflowed[0],
             )
 
     async def _forward(self, name: str, message: bytes) -> None:
@@ -340,6 +351,7 @@ class Mailboxes:
     # Receiving.
 
     def _put(self, name: str, message: bytes) -> bool:
+        """Append a message to a local mailbox and wake its readers, or return False if full."""
         now = self._clock.now()
         capacity = self._options.capacity_of(name)
         with shared_state.lock:

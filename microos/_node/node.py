@@ -440,35 +440,43 @@ class Node(NodeHandle):
         clock = self._kernel.runtime.clock
         deadline = clock.now() + timeout
         await self._kernel.readiness.wait_ready(timeout)
-        has_consumers = self._features.host.has_consumers
-        worker = self._features.task_worker
-        if self._kernel.tasks.holds_application:
-            # The caller is a lifespan hook, which the consumers and the worker wait for.
-            has_consumers = False
-            worker = None
+
+        features = self._features
+        consumer_groups = None
+        worker = None
+        # While the lifespan hooks run, the caller is one of them. The consumers and the worker wait
+        # for the hooks, so waiting for them in turn would deadlock.
+        if not self._kernel.tasks.holds_application:
+            worker = features.task_worker
+            if features.host.has_consumers:
+                consumer_groups = features.event_parts.consumer_groups
+
         with clock.timeout_at(deadline):
             if worker is not None:
                 await worker.has_registered.wait()
-            if has_consumers:
-                await self._features.event_parts.consumer_groups.wait_joined()
+            if consumer_groups is not None:
+                await consumer_groups.wait_joined()
             await self._kernel.readiness.has_data.wait()
-            await self._features.auth_driver.own_token.has_tried.wait()
-            if self._features.host.has_message_subscribers:
-                await self._features.messages.wait_handlers_known()
+            await features.auth_driver.own_token.has_tried.wait()
+            if features.host.has_message_subscribers:
+                await features.messages.wait_handlers_known()
+
+        # The timeout ends the block silently, so find out whether anything essential is missing.
+        not_ready = f"the node is not ready after {timeout:g} s"
         if worker is not None and not worker.has_registered.is_set():
             raise NoQuorumError(
-                f"the node is not ready after {timeout:g} s: it has not registered as a worker for "
-                "its tasks; increase the timeout, or check the log for warnings"
+                f"{not_ready}: it has not registered as a worker for its tasks; increase the "
+                "timeout, or check the log for warnings"
             )
-        if has_consumers and (waiting := self._features.event_parts.consumer_groups.waiting()):
+        waiting = () if consumer_groups is None else consumer_groups.waiting()
+        if waiting:
             raise NoQuorumError(
-                f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "
-                "consumer group; increase the timeout, or check the log for warnings"
+                f"{not_ready}: {waiting[0]} has not joined its consumer group; increase the "
+                "timeout, or check the log for warnings"
             )
         if missing := self._kernel.readiness.missing_data():
             raise NoQuorumError(
-                f"the node is not ready after {timeout:g} s: {missing}; increase the timeout, or "
-                "run `microos doctor`",
+                f"{not_ready}: {missing}; increase the timeout, or run `microos doctor`",
                 reason="replicas",
             )
 
@@ -608,7 +616,10 @@ def current_node() -> Node:
     """
     node: Node = current.current_node()
     handle = handle_of(node)
-    if isinstance(handle, Node) and (front_ends := front_ends_of(handle)).follows_caller:
+    if not isinstance(handle, Node):
+        return node
+    front_ends = front_ends_of(handle)
+    if front_ends.follows_caller:
         is_async = front_ends.threads.is_in_event_loop()
         node = front_ends.node_for_application if is_async else front_ends.node_for_threads
     return node

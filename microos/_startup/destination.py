@@ -10,8 +10,9 @@ that applies names the cluster:
     nothing                  a server or a script starts a cluster; a client looks for a local node
 
 A process that names a cluster joins it or fails. It never moves on to a later row, where it would
-find a private cluster or another project's. The command line applies the same table in
-`_cli/target.py`, except that it needs only one node, and so starts with the nearest.
+find a private cluster or another project's. The command line (`_cli/target.py`) reads the same
+settings in a different order: it addresses one node rather than a cluster, so `node` comes first,
+and `data_dir` precedes the seeds because the socket there needs no secret.
 """
 
 from __future__ import annotations
@@ -53,41 +54,51 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
         SettingsError: If the settings name two clusters, or `node` is malformed.
     """
     nodes = _named_nodes(settings)
+    # A daemon, or a process with a data directory, is meant to store a cluster's data.
+    is_meant_as_member = is_daemon or settings.data_dir is not None
+    is_script = not has_services and not is_daemon
+
     if settings.seeds or settings.join_token is not None:
-        is_visitor = settings.client or (settings.data_dir is None and not is_daemon)
-        others = tuple(each for each in nodes if each not in settings.seeds)
-        return Destination(settings, witnesses=others if is_visitor else ())
+        if is_meant_as_member and not settings.client:
+            return Destination(settings)
+        witnesses = tuple(node for node in nodes if node not in settings.seeds)
+        return Destination(settings, witnesses=witnesses)
 
     if settings.client:
         return Destination(settings, nodes or _directory(settings) or _named_by_environment())
 
-    is_script = not has_services and not is_daemon
-    as_client = settings.replace(client=True)
     if nodes and not _is_one_of(settings, nodes):
-        if is_script or (settings.data_dir is None and not is_daemon):
-            return Destination(as_client, nodes)
-        raise SettingsError(
-            [
-                f"node: MICROOS_NODE names {settings.node}, but this process would hold the data "
-                "of a separate cluster; unset MICROOS_NODE, or join that node's cluster with "
-                "client=True or with its address in `seeds`"
-            ]
-        )
+        if is_meant_as_member and not is_script:
+            raise SettingsError(
+                [
+                    f"node: MICROOS_NODE names {settings.node}, but this process would hold the "
+                    "data of a separate cluster; unset MICROOS_NODE, or join that node's cluster "
+                    "with client=True or with its address in `seeds`"
+                ]
+            )
+        return Destination(settings.replace(client=True), nodes)
 
     if settings.data_dir is not None:
         _check_relative_path(settings.data_dir)
-        if is_script and _belongs_to_a_server(settings.data_dir):
-            return Destination(as_client, _directory(settings))
+    return _destination_of_script(settings) if is_script else Destination(settings)
+
+
+def _destination_of_script(settings: Settings) -> Destination:
+    """Apply the table's last two rows to a process that has no services and isn't a daemon."""
+    if settings.data_dir is not None and _belongs_to_a_server(settings.data_dir):
+        return Destination(settings.replace(client=True), _directory(settings))
 
     # With a fixed port, other nodes may be about to join. A test often only checks what is queued.
-    expects_others = port_ranges(settings)[0].first or settings.bootstrap != "seeds"
-    if not is_script or expects_others or current_test_run() is not None:
+    bind, _ = port_ranges(settings)
+    expects_others = bind.first != 0 or settings.bootstrap != "seeds"
+    if expects_others or current_test_run() is not None:
         return Destination(settings)
     if settings.data_dir is None:
         return Destination(settings, is_stray=lambda: True)
-    # The path may be misspelled, or relative to the wrong directory, as under cron.
+
     from microos._cluster.workers.siblings import SERVED
 
+    # The path may be misspelled, or relative to the wrong directory, as under cron.
     marker = settings.data_dir.absolute() / SERVED
     return Destination(settings, is_stray=lambda: not marker.exists())
 
@@ -99,10 +110,10 @@ def is_directory(node: str) -> bool:
 
 def _named_nodes(settings: Settings) -> tuple[str, ...]:
     """Return the entries of `node`, with absolute paths that survive a change of directory."""
-    found = []
+    nodes = []
     for entry in filter(None, map(str.strip, settings.node.split(","))):
         if "/" in entry or Path(entry).is_dir() or Path(entry) == settings.data_dir:
-            found.append(str(Path(entry).absolute()))
+            nodes.append(str(Path(entry).absolute()))
             continue
         try:
             parse_address(entry)
@@ -110,8 +121,8 @@ def _named_nodes(settings: Settings) -> tuple[str, ...]:
             raise SettingsError(
                 [f"MICROOS_NODE: {error}; the value is not an existing data directory either"]
             ) from error
-        found.append(entry)
-    return tuple(found)
+        nodes.append(entry)
+    return tuple(nodes)
 
 
 def _directory(settings: Settings) -> tuple[str, ...]:
@@ -120,10 +131,9 @@ def _directory(settings: Settings) -> tuple[str, ...]:
 
 def _named_by_environment() -> tuple[str, ...]:
     """Return what the environment names, for a client whose settings weren't loaded from it."""
-    named = Settings(
-        node=os.environ.get("MICROOS_NODE", ""),
-        data_dir=Path(path) if (path := os.environ.get("MICROOS_DATA_DIR")) else None,
-    )
+    path = os.environ.get("MICROOS_DATA_DIR")
+    data_dir = Path(path) if path else None
+    named = Settings(node=os.environ.get("MICROOS_NODE", ""), data_dir=data_dir)
     named = without_application(named)
     return _named_nodes(named) or _directory(named)
 
@@ -132,20 +142,18 @@ def _is_one_of(settings: Settings, nodes: tuple[str, ...]) -> bool:
     """Return whether a member is itself one of the nodes that MICROOS_NODE names."""
     if settings.bootstrap in ("solo", "tokens"):
         return True  # It has been told to start a cluster.
+    return any(_is_own(settings, node) for node in nodes)
+
+
+def _is_own(settings: Settings, node: str) -> bool:
+    """Return whether `node` is the data directory or the address in these settings."""
+    if is_directory(node):
+        data_dir = settings.data_dir
+        return data_dir is not None and Path(node).resolve() == data_dir.resolve()
     bind, advertise = port_ranges(settings)
-    for node in nodes:
-        if is_directory(node):
-            if (
-                settings.data_dir is not None
-                and Path(node).resolve() == settings.data_dir.resolve()
-            ):
-                return True
-            continue
-        address = parse_address(node)
-        is_own_host = address.host in (bind.host, advertise.host) or is_loopback_host(address.host)
-        if is_own_host and address.port in (bind.first, advertise.first):
-            return True
-    return False
+    address = parse_address(node)
+    is_own_host = address.host in (bind.host, advertise.host) or is_loopback_host(address.host)
+    return is_own_host and address.port in (bind.first, advertise.first)
 
 
 def _belongs_to_a_server(directory: Path) -> bool:

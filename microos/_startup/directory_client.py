@@ -52,9 +52,10 @@ async def open_through_directory(
     options: dict[str, Any] = {}
     if directory is not None:
         options["connect_timeout"] = TIMEOUT
-        if nodes:
+        if nodes:  # Otherwise, `directory` is the path of a nearby socket.
             options["credential_dir"] = directory
-    async with open_with(settings.replace(seeds=seeds), **options)(make_adapter) as node:
+    open_node = open_with(settings.replace(seeds=seeds), **options)
+    async with open_node(make_adapter) as node:
         if directory is not None:
             kernel = features_of(node).kernel
             kernel.tasks.spawn(partial(_follow, kernel, find))
@@ -65,7 +66,8 @@ def _find_seeds(nodes: Sequence[str], cluster: str) -> tuple[list[str], Path | N
     """Return the addresses to join, and the directory in which one of them was found, if any."""
     addresses = [each for each in nodes if not is_directory(each)]
     failure = None
-    for path in filter(is_directory, nodes or _nearby_nodes(cluster)):
+    candidates = nodes or _nearby_nodes(cluster)
+    for path in filter(is_directory, candidates):
         try:
             with ControlClient(path, cluster=cluster, timeout=TIMEOUT) as control:
                 address = str(control.call("status")["address"])
@@ -75,7 +77,7 @@ def _find_seeds(nodes: Sequence[str], cluster: str) -> tuple[list[str], Path | N
             return list(dict.fromkeys([address, *addresses])), Path(path)
     if addresses:
         return addresses, None
-    if nodes:
+    if nodes:  # Falling back to the default node could lead to another project's cluster.
         raise NoMemberError(f"the client could not find its cluster: {failure}") from failure
     if current_test_run():
         raise NoMemberError(
@@ -100,18 +102,18 @@ async def _follow(kernel: Kernel, find: Callable[[], tuple[list[str], Path | Non
     If the address belongs to another cluster by then, the handshake rejects it.
     """
     clock = kernel.runtime.clock
-    known = [parse_address(seed) for seed in kernel.settings.seeds]
+    current = [parse_address(seed) for seed in kernel.settings.seeds]
     while True:
         await clock.sleep_until(clock.now() + FOLLOW_INTERVAL)
         if kernel.members.with_log() and not kernel.log.is_stale:
             continue
         with suppress(NoMemberError):  # The client already reports that it has no cluster.
             seeds, _ = await trio.to_thread.run_sync(find, abandon_on_cancel=True)
-            found = [parse_address(seed) for seed in seeds]
-            added = [each for each in found if each not in known]
-            removed = [each for each in known if each not in found]
+            latest = [parse_address(seed) for seed in seeds]
+            added = [address for address in latest if address not in current]
+            removed = [address for address in current if address not in latest]
             kernel.members.update_seeds(added, removed)
-            known = found
+            current = latest
 
 
 async def check_witnesses(witnesses: Sequence[str], settings: Settings, cluster_id: str) -> None:
@@ -131,8 +133,8 @@ async def check_witnesses(witnesses: Sequence[str], settings: Settings, cluster_
         return ""
 
     for node in witnesses:
-        found = await trio.to_thread.run_sync(cluster_of, node, abandon_on_cancel=True)
-        if found and found != cluster_id:
+        their_id = await trio.to_thread.run_sync(cluster_of, node, abandon_on_cancel=True)
+        if their_id and their_id != cluster_id:
             raise SettingsError(
                 [
                     f"node: MICROOS_NODE names {node}, which belongs to another cluster than the "

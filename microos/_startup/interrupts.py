@@ -29,9 +29,8 @@ def protect_from_interrupts() -> None:
 
 async def _wrap_trios_handler() -> None:
     trios_handler = signal.getsignal(signal.SIGINT)
-    if not callable(trios_handler) or not _is_in_package(
-        getattr(trios_handler, "__module__", ""), "trio"
-    ):
+    module = getattr(trios_handler, "__module__", "")
+    if not callable(trios_handler) or not _is_in_package(module, "trio"):
         return  # The application handles SIGINT itself, or another node has been here.
     handler = _InterruptHandler(trios_handler)
     signal.signal(signal.SIGINT, handler)

@@ -44,16 +44,17 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
         # Whoever is using a directory says more than where its path came from, which may be the
         # application's source code.
         users = _users_of(settings.data_dir)
-        if users and all(is_part_of(run, pid) for pid in users):
-            ignored.discard("data_dir")
-        elif users:
+        if any(not is_part_of(run, pid) for pid in users):
             ignored.add("data_dir")
+        elif users:
+            ignored.discard("data_dir")
+
     defaults = Settings()
     changes: dict[str, Any] = {name: getattr(defaults, name) for name in ignored}
     if "data_dir" in ignored:
         changes["kv"] = {"require_data_dir": False}  # The application may use durable buckets.
     if "seeds" in ignored:
-        changes["raft"] = {"observer": False}
+        changes["raft"] = {"observer": False}  # An observer can't create a cluster of its own.
     return settings.replace(**changes)
 
 
@@ -77,13 +78,13 @@ def _inherited(settings: Settings, run: RunOrigin) -> list[str]:
     sources = [read_environment(run.environment, _TYPES)]
     if DEFAULT_FILE.is_file() and DEFAULT_FILE.stat().st_mtime < run.time:
         sources.append(read_file(None, errors))
-    found = []
+    inherited = []
     for source in sources:
         for name in source.keys() & LEADS_TO_A_CLUSTER:
             with suppress(FieldValidationError):
                 if convert_field(name, _TYPES[name], source[name]) == getattr(settings, name):
-                    found.append(name)
-    return found
+                    inherited.append(name)
+    return inherited
 
 
 def _users_of(directory: Path) -> set[int]:
@@ -91,6 +92,7 @@ def _users_of(directory: Path) -> set[int]:
     from microos._net.local import NAME, listener_pid
 
     users = {each.pid for each in live_workers(directory)}
-    if not users and (daemon := listener_pid(directory / NAME)):
-        users.add(daemon)
-    return users
+    if users:
+        return users
+    daemon_pid = listener_pid(directory / NAME)
+    return {daemon_pid} if daemon_pid else set()

@@ -23,6 +23,7 @@ shutdown (`_cluster/shutdown/sequence.py`).
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 from collections.abc import (
     AsyncIterator,
@@ -38,7 +39,6 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -101,7 +101,9 @@ from microos.trace._instrumentation import instrument
 from microos.trace._traces import TraceExporter
 
 if TYPE_CHECKING:
+    from microos._cluster.workers.sharing import DirectorySharing
     from microos._cluster.workers.siblings import SiblingRegistry
+
 CONNECT_TIMEOUT = 2.0
 """Seconds that `open` waits for the node to join its cluster."""
 
@@ -171,11 +173,13 @@ def open(
     return cast(AbstractAsyncContextManager[Node, None], open_for(same_loop_adapter))
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class _OpenRequest:
     """The validated arguments of `open`."""
 
     settings: Settings
+    was_networked: bool
+    """Whether the settings were networked when their preset was chosen."""
     services: Sequence[Service]
     middleware: Sequence[Callable[..., Any]]
     observe: Callable[[str, object], None]
@@ -220,69 +224,97 @@ def opener(
                 f"{type(service).__name__}; pass each service as a separate argument, and use "
                 "settings=... for settings"
             )
-    given: dict[str, Any] = {"seeds": seeds} if seeds else {}
-    if client:
-        given["client"] = True
-    if settings is None:
-        chosen = Settings.load(**given)
-    else:
-        chosen = settings.replace(**given)
-    was_networked = is_networked(settings or chosen)
-    if seeds:
-        chosen = chosen.replace(node="")
-    chosen = without_application(chosen, keep=given)
+    chosen, was_networked = _choose_settings(settings, seeds, client=client)
     destination = find_cluster(chosen, has_services=bool(services), is_daemon=not may_share)
     chosen = destination.settings
-    if chosen.client and chosen.data_dir is not None:
-        if chosen.join_token is not None:
-            key_store = partial(borrow_directory, chosen.data_dir / "client")
-        elif (chosen.data_dir / "client" / FILE).exists():
-            raise SettingsError(
-                [
-                    f"join_token: must be set, because {chosen.data_dir} holds the credential of a "
-                    "client that joined with a token; keep using that token even after it is spent"
-                ]
-            )
+    key_store = _client_key_store(chosen) or key_store
+
     check_system()
     if may_share:  # A daemon runs no application code, but may read the application's settings.
         instrument(chosen.trace)
     sentry.remember_scope()
 
-    def open_with(
-        settings: Settings,
-        credential_dir: Path | None = member_dir or chosen.data_dir,
-        connect_timeout: float = CONNECT_TIMEOUT,
-    ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
-        if settings.client:
-            settings = client_settings(settings)
-        if is_networked(settings) and not was_networked:
-            # The preset was chosen before the seeds were known.
-            settings = with_lan_preset(settings)
-        settings.validate()
-        request = _OpenRequest(
-            settings=settings,
-            services=services,
-            middleware=middleware,
-            observe=_make_observer(observe),
-            must_connect=destination.nodes is not None,
-            connect_timeout=connect_timeout,
-            witnesses=destination.witnesses,
-            is_stray=destination.is_stray,
-            may_share=may_share,
-            key_store=key_store,
-            credential_dir=credential_dir,
-        )
-        return partial(_open_on_this_machine, request)
-
     nodes = destination.nodes
+    request = _OpenRequest(
+        settings=chosen,
+        was_networked=was_networked,
+        services=services,
+        middleware=middleware,
+        observe=_make_observer(observe),
+        must_connect=nodes is not None,
+        connect_timeout=CONNECT_TIMEOUT,
+        witnesses=destination.witnesses,
+        is_stray=destination.is_stray,
+        may_share=may_share,
+        key_store=key_store,
+        credential_dir=member_dir or chosen.data_dir,
+    )
     if nodes is None:
-        return open_with(chosen)
+        return _open_with(request, chosen)
     if nodes and not any(map(is_directory, nodes)):
-        return open_with(chosen.replace(seeds=nodes))
-    # This loads the command line's client, and with it every admin operation.
+        return _open_with(request, chosen.replace(seeds=nodes))
+
+    # The seeds aren't known until a local node has been asked for its address. That takes the
+    # command line's client, which loads every admin operation.
     from microos._startup.directory_client import open_through_directory
 
-    return partial(open_through_directory, nodes, chosen, open_with)
+    return partial(open_through_directory, nodes, chosen, partial(_open_with, request))
+
+
+def _choose_settings(
+    settings: Settings | None, seeds: Sequence[str], *, client: bool
+) -> tuple[Settings, bool]:
+    """Combine the settings with the arguments of `open`, and also return `was_networked`."""
+    arguments: dict[str, Any] = {}
+    if seeds:
+        arguments["seeds"] = seeds
+    if client:
+        arguments["client"] = True
+
+    if settings is None:
+        chosen = Settings.load(**arguments)
+        was_networked = is_networked(chosen)
+    else:
+        chosen = settings.replace(**arguments)
+        was_networked = is_networked(settings)
+    if seeds:
+        chosen = chosen.replace(node="")  # An argument takes precedence over MICROOS_NODE.
+    return without_application(chosen, keep=arguments), was_networked
+
+
+def _client_key_store(settings: Settings) -> OpenKeyStore | None:
+    """Return where an untrusted client keeps its credential, if it has a data directory."""
+    if not settings.client or settings.data_dir is None:
+        return None
+    directory = settings.data_dir / "client"
+    if settings.join_token is not None:
+        return partial(borrow_directory, directory)
+    if (directory / FILE).exists():
+        raise SettingsError(
+            [
+                f"join_token: must be set, because {settings.data_dir} holds the credential of a "
+                "client that joined with a token; keep using that token even after it is spent"
+            ]
+        )
+    return None
+
+
+def _open_with(
+    request: _OpenRequest, settings: Settings, **changes: Any
+) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
+    """Complete and validate the settings once the seeds are known, and return `opener`'s result.
+
+    Args:
+        changes: Further fields of the request to replace.
+    """
+    if settings.client:
+        settings = client_settings(settings)
+    if is_networked(settings) and not request.was_networked:
+        # The preset was chosen before the seeds were known.
+        settings = with_lan_preset(settings)
+    settings.validate()
+    request = dataclasses.replace(request, settings=settings, **changes)
+    return partial(_open_on_this_machine, request)
 
 
 def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
@@ -296,9 +328,9 @@ def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[s
     def report(source: str, event: object) -> None:
         if observe is not None:
             observe(source, event)
-        found = converter.record_of(source, event)
-        if found is not None:
-            log_node_event(found, emit=observe is None)
+        record = converter.record_of(source, event)
+        if record is not None:
+            log_node_event(record, emit=observe is None)
         elif isinstance(event, MemberReaped):
             converter.forget(event.node_id)
 
@@ -317,26 +349,12 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             "trio.run(main)"
         )
     protect_from_interrupts()
-    settings = request.settings
-    services = request.services
-    kernel: Kernel | None = None
-
-    def keep_in_use(locked: SystemDisk | SiblingRegistry) -> None:
-        # Application threads may still be running under a lease. Mark the data directory as in use,
-        # so that no other process closes the sessions that back those leases.
-        if kernel is not None and not kernel.shutdown.leases.has_code_ended:
-            locked.keep_in_use()
 
     async with AsyncExitStack() as stack:
         disk, siblings = await _enter_directory(
-            stack, settings, services, may_share=request.may_share
+            stack, request.settings, request.services, may_share=request.may_share
         )
-        if disk is not None:
-            stack.callback(keep_in_use, disk)
-        if siblings is not None:
-            stack.callback(keep_in_use, siblings)
         is_extra_worker = siblings is not None and disk is None
-
         clock = SystemClock()
         runtime = system(
             clock,
@@ -345,20 +363,13 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             data_dir=request.credential_dir,
             is_shared=siblings is not None and disk is not None,
             workers=siblings,
-            is_worker=request.may_share and _is_worker_with_fixed_ports(settings),
+            is_worker=request.may_share and _is_worker_with_fixed_ports(request.settings),
         )
-        known_peers = partial(_known_peers, runtime.disk, siblings)
-        settings = await choose_host(settings, known_peers, runtime.observe)
-        if settings.client:
-            settings = avoid_seed_port(settings, needs_port=bool(services))
+        settings = await _choose_address(request, runtime, siblings)
 
         sharing = None
         if siblings is not None:
-            from microos._cluster.workers.sharing import DirectorySharing  # Only members need it.
-
-            role = services[0].name if services else ""
-            run_member = partial(_run_member, request.observe, role)
-            sharing = DirectorySharing(siblings, settings, run_member)
+            sharing = _share_directory(request, settings, siblings)
             settings = sharing.observer_settings() if is_extra_worker else sharing.member_settings
 
         # The exporters outlive the node, which stores traces until it has left.
@@ -367,7 +378,7 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
         async with open_in_runtime(
             runtime,
             settings,
-            services,
+            request.services,
             request.middleware,
             make_adapter,
             stop=True,
@@ -380,11 +391,12 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
         ) as node:
             features = features_of(node)
             kernel = features.kernel
+            # This runs after the node has stopped, and before the directory is released.
+            stack.callback(_keep_in_use_if_code_runs, kernel, disk, siblings)
             clock.run_timers_with(kernel.tasks.spawn)
             features.task_store.is_stray = request.is_stray
             if not current.nodes:
-                names = [(service.name, service.version) for service in services]
-                identify(node.name, names[0] if names else None)
+                _identify_process(node, request.services)
             _watch_for_blocked_loop(node)
             if sharing is not None:
                 await sharing.start(kernel)
@@ -399,6 +411,46 @@ async def _open_on_this_machine(  # det: closed by its own `async with`
             finally:
                 kernel.tasks.spawn(keep_the_site_up)
                 await kernel.shutdown.coordinate()
+
+
+async def _choose_address(
+    request: _OpenRequest, runtime: Runtime, siblings: SiblingRegistry | None
+) -> Settings:
+    """Return the settings with the host and the ports that the node should listen on."""
+    known_peers = partial(_known_peers, runtime.disk, siblings)
+    settings = await choose_host(request.settings, known_peers, runtime.observe)
+    if settings.client:
+        return avoid_seed_port(settings, needs_port=bool(request.services))
+    return settings
+
+
+def _share_directory(
+    request: _OpenRequest, settings: Settings, siblings: SiblingRegistry
+) -> DirectorySharing:
+    from microos._cluster.workers.sharing import DirectorySharing  # Only members need it.
+
+    role = request.services[0].name if request.services else ""
+    return DirectorySharing(siblings, settings, partial(_run_member, request.observe, role))
+
+
+def _keep_in_use_if_code_runs(
+    kernel: Kernel, disk: SystemDisk | None, siblings: SiblingRegistry | None
+) -> None:
+    """Keep other processes from closing the sessions under which threads may still be running."""
+    if kernel.shutdown.leases.has_code_ended:
+        return
+    if siblings is not None:
+        siblings.keep_in_use()
+    if disk is not None:
+        disk.keep_in_use()
+
+
+def _identify_process(node: Node, services: Sequence[Service]) -> None:
+    """Name this process in its telemetry after its first node, and that node's first service."""
+    if services:
+        identify(node.name, (services[0].name, services[0].version))
+    else:
+        identify(node.name, None)
 
 
 async def _start_exporters(
@@ -418,7 +470,8 @@ async def _start_exporters(
 
 
 def _is_worker_with_fixed_ports(settings: Settings) -> bool:
-    if not port_ranges(settings)[0].first:
+    bind, _ = port_ranges(settings)
+    if not bind.first:
         return False  # Most clients never need to import the module below.
     from microos._cluster.workers.siblings import parent_server
 
@@ -462,14 +515,14 @@ async def _enter_directory(
 
 async def _known_peers(disk: Disk, siblings: SiblingRegistry | None) -> list[Address]:
     """Return the addresses of the sibling workers and of the previous run's peers."""
-    found: list[Address] = []
+    addresses: list[Address] = []
     with suppress(OSError, MicroosError):  # These addresses are only hints.
         if siblings is not None:
             live, _ = await siblings.read()
-            found += (address for sibling in live for address in sibling.addresses)
+            addresses += (address for sibling in live for address in sibling.addresses)
         if remembered := await read_member_file(disk):
-            found += (member.address for member in remembered.members)
-    return found
+            addresses += (member.address for member in remembered.members)
+    return addresses
 
 
 async def _run_member(
@@ -527,39 +580,13 @@ async def open_in_runtime(  # det: closed by its own `async with`
             `ServiceHost`.
     """
     settings = with_join_token(settings)
-
-    def listen_locally(address: Address) -> StreamListener | None:
-        if not has_socket or settings.client:
-            return None
-        try:
-            return LocalListener(settings.cluster, str(address), settings.data_dir)
-        except OSError as error:  # The socket is optional, so start the node without it.
-            log_event(runtime.observe, "info", "node.no_local_socket", reason=str(error))
-            return None
-
     service = services[0].name if services else ""
+    listen_locally = None
+    if has_socket and not settings.client:
+        listen_locally = partial(_open_control_socket, runtime, settings)
     local = await open_local_node(runtime, settings, service, listen_locally, key_store, role)
     kernel = Kernel(local)
-    nursery_open = trio.Event()
-    block_ended = trio.Event()
-    stopped = trio.Event()
-    tasks: trio.Nursery
-    has_started = False
-
-    async def run_tasks() -> None:
-        nonlocal tasks
-        # Graceful shutdown depends on the node's background tasks, so shield them from cancellation
-        # of the `async with` block.
-        with trio.CancelScope(shield=True):
-            async with trio.open_nursery() as tasks:
-                nursery_open.set()
-                try:
-                    await block_ended.wait()
-                    if stop and has_started:
-                        await kernel.shutdown.stop()
-                finally:
-                    stopped.set()
-                tasks.cancel_scope.cancel()
+    runner = _KernelRunner(kernel, stops_gracefully=stop)
 
     try:
         node = Node(kernel, services, middleware, make_adapter, exporters)
@@ -568,11 +595,9 @@ async def open_in_runtime(  # det: closed by its own `async with`
         kernel.transport.links.serve_control(control.serve)
         kernel.telemetry.add_queues(control.queues)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(run_tasks)
+            nursery.start_soon(runner.run_tasks)
             try:
-                await nursery_open.wait()
-                await kernel.start(tasks)
-                has_started = True
+                await runner.start()
                 if not (defers_lifespans and host.has_lifespans):
                     await host.start()
                 yield node
@@ -580,10 +605,9 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 record_exit(node, failure)
                 raise
             finally:
-                block_ended.set()
-                if stop and has_started:
-                    await _wait_stopped(kernel, stopped)
+                await runner.finish()
     except BaseExceptionGroup as group:
+        # The nursery is our own business, so the application gets its exception back as it was.
         error = _unwrap_error(group)
         if stop:
             kernel.shutdown.conclude_interrupted()
@@ -596,18 +620,68 @@ async def open_in_runtime(  # det: closed by its own `async with`
         raise kernel.shutdown.error
 
 
-async def _wait_stopped(kernel: Kernel, stopped: trio.Event) -> None:
-    """Wait for the shutdown, and abort it on Ctrl-C.
-
-    Trio's cancellation is level-triggered, so a second cancellation can't be distinguished from the
-    first and can't serve as the signal to abort.
-    """
+def _open_control_socket(
+    runtime: Runtime, settings: Settings, address: Address
+) -> StreamListener | None:
     try:
+        return LocalListener(settings.cluster, str(address), settings.data_dir)
+    except OSError as error:  # The socket is optional, so start the node without it.
+        log_event(runtime.observe, "info", "node.no_local_socket", reason=str(error))
+        return None
+
+
+class _KernelRunner:
+    """Runs a kernel's tasks in a nursery that outlasts the cancellation of the `open` block.
+
+    The block calls `start` and `finish`, while `run_tasks` runs beside it in another task.
+    """
+
+    _nursery: trio.Nursery
+
+    def __init__(self, kernel: Kernel, *, stops_gracefully: bool) -> None:
+        self._kernel = kernel
+        self._stops_gracefully = stops_gracefully
+        self._needs_shutdown = False
+        self._nursery_open = trio.Event()
+        self._block_ended = trio.Event()
+        self._stopped = trio.Event()
+
+    async def run_tasks(self) -> None:
+        """Hold the nursery open until the block has ended and the node has shut down."""
+        # Graceful shutdown depends on the node's background tasks, so shield them from cancellation
+        # of the `async with` block.
         with trio.CancelScope(shield=True):
-            await stopped.wait()
-    except KeyboardInterrupt:
-        kernel.shutdown.abort()
-        raise
+            async with trio.open_nursery() as self._nursery:
+                self._nursery_open.set()
+                try:
+                    await self._block_ended.wait()
+                    if self._needs_shutdown:
+                        await self._kernel.shutdown.stop()
+                finally:
+                    self._stopped.set()  # Even if a task has failed, or `finish` would hang.
+                self._nursery.cancel_scope.cancel()
+
+    async def start(self) -> None:
+        await self._nursery_open.wait()
+        await self._kernel.start(self._nursery)
+        # A node that failed to start has nothing to hand over.
+        self._needs_shutdown = self._stops_gracefully
+
+    async def finish(self) -> None:
+        """Begin the shutdown and wait for it, or abort it on Ctrl-C.
+
+        Trio's cancellation is level-triggered, so a second cancellation can't be distinguished from
+        the first and can't serve as the signal to abort.
+        """
+        self._block_ended.set()
+        if not self._needs_shutdown:
+            return
+        try:
+            with trio.CancelScope(shield=True):
+                await self._stopped.wait()
+        except KeyboardInterrupt:
+            self._kernel.shutdown.abort()
+            raise
 
 
 def _unwrap_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
@@ -632,7 +706,9 @@ async def _wait_for_cluster(
             await features.kernel.readiness.wait_ready(timeout)
     else:
         await _join(features.kernel)
-    if request.witnesses and (cluster_id := features.kernel.local.cluster_id):
+
+    cluster_id = features.kernel.local.cluster_id
+    if request.witnesses and cluster_id:
         from microos._startup.directory_client import check_witnesses
 
         await check_witnesses(request.witnesses, request.settings, cluster_id.hex())
@@ -648,19 +724,18 @@ async def _connect(features: Features, request: _OpenRequest) -> None:
         await features.kernel.readiness.wait_ready(request.connect_timeout)
         await features.auth_driver.own_token.wait_tried(POLICY_LOAD_TIMEOUT)
     except NoQuorumError as error:
-        if request.must_connect:
-            start = (
+        if not request.must_connect:
+            return  # A client with seeds keeps trying in the background.
+        remedy = "specify seed addresses with seeds=[...] or the MICROOS_SEEDS environment variable"
+        if request.settings.seeds == (DEFAULT_NODE,):
+            remedy = (
                 "start a local node with `microos-node`, set MICROOS_DATA_DIR to your "
-                "application's data directory, or "
-                if request.settings.seeds == (DEFAULT_NODE,)
-                else ""
+                f"application's data directory, or {remedy}"
             )
-            raise NoMemberError(
-                f"the client could not find a cluster: {features.kernel.readiness.reason()}; "
-                f"{start}specify seed addresses with seeds=[...] or the MICROOS_SEEDS environment "
-                "variable",
-                reason="none_usable",
-            ) from error
+        raise NoMemberError(
+            f"the client could not find a cluster: {features.kernel.readiness.reason()}; {remedy}",
+            reason="none_usable",
+        ) from error
 
 
 async def _join(kernel: Kernel) -> None:

@@ -50,10 +50,12 @@ def supervise(node: Any, replace: Callable[[], object]) -> None:
 
 
 async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
+    """Wait until the node leaves, fails or crashes, and react as the module describes."""
     replaceable_at = time.monotonic() + LIFETIME_MIN
 
     def replace_because(reason: str) -> None:
         log_node_event(record("error", "node.failed", {"reason": reason}))
+        # The timer needs a thread of its own, because the node's event loop may be about to end.
         delay = replaceable_at - time.monotonic()
         timer = threading.Timer(delay, replace)
         timer.daemon = True

@@ -37,7 +37,12 @@ from microos._cluster.admission.credentials import (
     admission_tls,
     request_admission,
 )
-from microos._cluster.admission.keys import ClusterKeys, encrypt_secrets, encrypt_traffic_key
+from microos._cluster.admission.keys import (
+    ClusterKeys,
+    encrypt_secrets,
+    encrypt_traffic_key,
+    signing_key,
+)
 from microos._cluster.admission.registry import (
     CreateJoinToken,
     MemberRegistry,
@@ -82,10 +87,8 @@ from microos.gossip.members import MemberState
 KEY_ROTATION_INTERVAL = 24 * 3600.0
 """Seconds after which the traffic key is rotated."""
 
-
 POLL_INTERVAL = 2.0
 """Seconds between checks for a traffic key that needs to be rotated or fetched."""
-
 
 COMMIT_TIMEOUT = 1.5
 """Seconds that the admitting node waits for a commit, just short of the handshake timeout."""
@@ -124,6 +127,7 @@ class AdmissionController:
         self._revoked: dict[NodeId, None] = {}
         """The members whose revocation has already been reported."""
         self._remove_at: dict[NodeId, float] = {}
+        """When each absent client without a data directory is due to be removed."""
         self._must_save = False
         self._awake = trio.Event()
         self.keys = keys
@@ -131,28 +135,32 @@ class AdmissionController:
 
     def on_event(self, event: object) -> None:
         """Apply a registry change: adopt any new keys and disconnect revoked members."""
-        version = self.keys.secrets.version
+        secrets_version = self.keys.secrets.version
         self.keys.apply_registry()
         self._transport.disconnect_unregistered()
         for member in self.keys.members.values():
-            if member.revoked and member.node_id == self._node:
-                self.keys.admission_error = REJECTIONS["revoked"]
-            elif member.revoked:
-                if any(each.node_id == member.node_id for each in self._directory.all()):
-                    self._directory.forget(member.node_id)
-                if member.node_id not in self._revoked:
-                    self._revoked[member.node_id] = None
-                    log_event(
-                        self._runtime.observe,
-                        "warning",
-                        "cluster.revoked",
-                        node=member.node_id,
-                        name=member.name,
-                    )
+            if member.revoked:
+                self._apply_revocation(member)
         self._must_save = True
         self._awake.set()
-        if self.keys.secrets.version > version:
+        if self.keys.secrets.version > secrets_version:
             self._reencryption.start()
+
+    def _apply_revocation(self, member: RegisteredMember) -> None:
+        if member.node_id == self._node:
+            self.keys.admission_error = REJECTIONS["revoked"]
+            return
+        if any(each.node_id == member.node_id for each in self._directory.all()):
+            self._directory.forget(member.node_id)
+        if member.node_id not in self._revoked:
+            self._revoked[member.node_id] = None
+            log_event(
+                self._runtime.observe,
+                "warning",
+                "cluster.revoked",
+                node=member.node_id,
+                name=member.name,
+            )
 
     # Admin operations.
 
@@ -171,19 +179,18 @@ class AdmissionController:
         if self._must_register():
             await self._register()
         secret = self._runtime.entropy(SECRET_SIZE)
-        digest = hashlib.sha256(secret).digest()
-        offer = CreateJoinToken(
+        command = CreateJoinToken(
             self._audit_context(),
-            digest,
-            tuple(sorted(set(services))),
-            int(ttl * 1_000_000),
-            uses,
-            client_only,
+            digest=hashlib.sha256(secret).digest(),
+            services=tuple(sorted(set(services))),
+            ttl=int(ttl * 1_000_000),
+            uses=uses,
+            client_only=client_only,
         )
-        await self._log.execute(MemberRegistry, offer, timeout=timeout)
-        return str(
-            JoinToken(self._label, str(self._me.address), self.keys.own_key.public[:32], secret)
-        )
+        await self._log.execute(MemberRegistry, command, timeout=timeout)
+        # The token pins this node's key, so that the new machine can authenticate it.
+        pinned_key = signing_key(self.keys.own_key.public)
+        return str(JoinToken(self._label, str(self._me.address), pinned_key, secret))
 
     async def revoke(self, name: str, timeout: float) -> None:
         """Revoke the member with the given name or ID.
@@ -193,30 +200,44 @@ class AdmissionController:
             RejectedError: If the member is this machine.
             UnavailableError: If the remaining live voters would not form a majority.
         """
-        current = {n: member for n, member in self.registry.members.items() if not member.revoked}
-        processes = [m.node_id for m in self._directory.all() if name in (m.node_id, m.name)]
-        ids = [registered_id(node_id) for node_id in processes if is_untrusted(node_id)]
-        found = [n for n, member in current.items() if n in ids or name == member.name]
-        if name in current:
-            found = [NodeId(name)]  # Another machine may have chosen this ID as its name.
+        matches = self._machines_named(name)
         # A machine that rejoined after its Raft log was corrupted is registered under several node
         # IDs that share one public key.
-        if len({current[node_id].key for node_id in found}) != 1:
-            how_many = "several members are" if found else "no member is"
+        if len({match.key for match in matches}) != 1:
+            how_many = "several members are" if matches else "no member is"
             raise ConflictError(
                 f"{how_many} named {name!r}; run `microos cluster list` to see names and IDs",
                 reason="absent",
             )
-        if current[found[0]].key == self._me.key:
+        machine = matches[0]
+        if machine.key == self._me.key:
             raise RejectedError(
                 f"{name!r} cannot revoke itself, because it would know the keys that it generates "
                 "to replace its own; revoke it from another member"
             )
-        if current[found[0]].is_client:
-            command = RevokeClient(self._audit_context(), found[0])
+        if machine.is_client:  # It knows none of the keys, so they needn't be rotated.
+            command = RevokeClient(self._audit_context(), machine.node_id)
             await self._log.execute(MemberRegistry, command, timeout=timeout)
         else:
-            await self.rotate(timeout, found[0])
+            await self.rotate(timeout, revoked=machine.node_id)
+
+    def _machines_named(self, name: str) -> list[RegisteredMember]:
+        """Return the unrevoked machines that have this name or ID, or run a client that does."""
+        machines = [machine for machine in self.registry.members.values() if not machine.revoked]
+        # An ID takes precedence, because another machine may have chosen it as its name.
+        for machine in machines:
+            if machine.node_id == name:
+                return [machine]
+        client_machine_ids = {
+            registered_id(member.node_id)
+            for member in self._directory.all()
+            if is_untrusted(member.node_id) and name in (member.node_id, member.name)
+        }
+        return [
+            machine
+            for machine in machines
+            if machine.name == name or machine.node_id in client_machine_ids
+        ]
 
     async def rotate(self, timeout: float, revoked: str = "", *, with_secret: bool = True) -> None:
         """Rotate the traffic key, optionally revoking a member.
@@ -233,26 +254,7 @@ class AdmissionController:
         while True:
             if with_secret and len(self.keys.credentials.cluster.secrets) >= KEYS_MAX:
                 await self._reencryption.run_once()  # The oldest secret is about to be dropped.
-            current = self.keys.credentials.cluster
-            remaining, key = self.registry.remaining(without=revoked), self._new_key()
-            # Check on every attempt, because a concurrent request may have revoked a voter.
-            if revoked and not self._keeps_majority(remaining.keys()):
-                raise UnavailableError(
-                    "revoking this member would leave the cluster without a quorum; restart the "
-                    "unavailable voters first, or wait until they have been replaced"
-                )
-            secrets, unexposed = current.secrets, len(current.secrets) - current.exposed
-            if with_secret:
-                secrets = (self._new_key(), *secrets)[:KEYS_MAX]
-                unexposed = 1 if revoked else min(unexposed + 1, len(secrets))
-            number = self.registry.key_number + 1
-            copies = {
-                node_id: encrypt_traffic_key(member, key, number)
-                for node_id, member in remaining.items()
-            }
-            exposed, nonce = len(secrets) - unexposed, self._runtime.entropy(12)
-            joined = encrypt_secrets(secrets, exposed, key, self._label, nonce)
-            command = RotateTrafficKey(self._audit_context(), number, copies, joined, revoked)
+            command = self._prepare_rotation(revoked, with_secret=with_secret)
             try:
                 await self._log.execute(
                     MemberRegistry, command, timeout=deadline - self._clock.now()
@@ -262,6 +264,36 @@ class AdmissionController:
                 # A version conflict is retryable: it only means that a node joined concurrently.
                 if error.reason != "version" or self._clock.now() >= deadline:
                     raise
+
+    def _prepare_rotation(self, revoked: str, *, with_secret: bool) -> RotateTrafficKey:
+        """Generate new keys, and encrypt them for every current member except `revoked`."""
+        remaining = self.registry.remaining(without=revoked)
+        traffic_key = self._new_key()
+        # Check on every attempt, because a concurrent request may have revoked a voter.
+        if revoked and not self._keeps_majority(remaining.keys()):
+            raise UnavailableError(
+                "revoking this member would leave the cluster without a quorum; restart the "
+                "unavailable voters first, or wait until they have been replaced"
+            )
+
+        # The secrets are ordered newest first, so the exposed ones are at the end.
+        current = self.keys.credentials.cluster
+        secrets = current.secrets
+        unexposed = len(secrets) - current.exposed
+        if with_secret:
+            secrets = (self._new_key(), *secrets)[:KEYS_MAX]
+            # A revoked member knows every secret but the new one.
+            unexposed = 1 if revoked else min(unexposed + 1, len(secrets))
+        exposed = len(secrets) - unexposed
+
+        number = self.registry.key_number + 1
+        copies = {
+            node_id: encrypt_traffic_key(member, traffic_key, number)
+            for node_id, member in remaining.items()
+        }
+        nonce = self._runtime.entropy(12)
+        encrypted_secrets = encrypt_secrets(secrets, exposed, traffic_key, self._label, nonce)
+        return RotateTrafficKey(self._audit_context(), number, copies, encrypted_secrets, revoked)
 
     def _new_key(self) -> bytes:
         """Generate a random key whose ID doesn't collide with any current key."""
@@ -286,6 +318,26 @@ class AdmissionController:
         Raises:
             DecryptionError, RemoteProtocolError: If the machine violates the protocol.
         """
+        request = await self._receive_request(connection)
+        applicant = request.member
+        registered = self.keys.members.get(applicant.node_id)
+        is_new = registered is None or (bool(request.token) and registered.key != applicant.key)
+        if is_new:
+            # Validate locally first, so that unauthenticated peers can't flood the Raft log.
+            rejection = self._check_request(request)
+            if rejection:
+                return Bye(rejection)
+            command = RegisterMember(self._audit_context(), request.token, applicant)
+            try:
+                await self._log.execute(MemberRegistry, command, timeout=COMMIT_TIMEOUT)
+            except UnauthorizedError as error:
+                return Bye(error.reason)
+            except MicroosError:
+                return Bye("no_quorum")
+        return self._response_for(applicant)
+
+    async def _receive_request(self, connection: HandshakeConnection) -> AdmissionRequest:
+        """Return the request, once its sender has proved that it holds the key in it."""
         if self._tls_factory is None:
             self._tls_factory = admission_tls(
                 self._runtime, self._label, self._node, self.keys.credentials.private
@@ -294,50 +346,54 @@ class AdmissionController:
         request = await connection.message()
         if (
             not isinstance(request, AdmissionRequest)
-            or request.member.key[:32] != connection.certified_key
+            or signing_key(request.member.key) != connection.certified_key
         ):
             raise RemoteProtocolError(
                 "the key in the admission request does not match the sender's key"
             )
-        member = request.member
-        known = self.keys.members.get(member.node_id)
-        if known is None or (request.token and known.key != member.key):
-            # Validate locally first, so that unauthenticated peers can't flood the Raft log.
-            if request.token:
-                token = self.registry.tokens.get(hashlib.sha256(request.token).digest())
-                if token is None or not token.uses:
-                    return Bye("token_unknown" if token is None else "token_used")
-                if token.has_expired(self.registry.time, self._audit_context()):
-                    return Bye("token_expired")
-                if token.client_only and not member.is_client:
-                    return Bye("client_only")
-            else:
-                former = [
-                    each
-                    for each in self.keys.members.values()
-                    if each.key == member.key and not each.is_client
-                ]
-                if not former or any(each.revoked for each in former):
-                    return Bye("revoked" if former else "unregistered")
-            try:
-                await self._log.execute(
-                    MemberRegistry,
-                    RegisterMember(self._audit_context(), request.token, member),
-                    timeout=COMMIT_TIMEOUT,
-                )
-            except UnauthorizedError as error:
-                return Bye(error.reason)
-            except MicroosError:
-                return Bye("no_quorum")
-        known = self.keys.members.get(member.node_id)
-        if known is None or known.key != member.key:
+        return request
+
+    def _check_request(self, request: AdmissionRequest) -> str:
+        """Return why the registry would reject a registration, or an empty string."""
+        applicant = request.member
+        if not request.token:
+            # Only a member that has been given a new node ID may register without a token.
+            former_entries = [
+                member
+                for member in self.keys.members.values()
+                if member.key == applicant.key and not member.is_client
+            ]
+            if not former_entries:
+                return "unregistered"
+            return "revoked" if any(entry.revoked for entry in former_entries) else ""
+
+        token = self.registry.tokens.get(hashlib.sha256(request.token).digest())
+        if token is None:
+            return "token_unknown"
+        if not token.uses:
+            return "token_used"
+        if token.has_expired(self.registry.time, self._audit_context()):
+            return "token_expired"
+        if token.client_only and not applicant.is_client:
+            return "client_only"
+        return ""
+
+    def _response_for(self, applicant: RegisteredMember) -> LinkMessage:
+        """Return what a machine may know. Its entry decides that, whatever it claims to be."""
+        registered = self.keys.members.get(applicant.node_id)
+        if registered is None or registered.key != applicant.key:
             return Bye("unregistered")
-        if known.revoked:
+        if registered.revoked:
             return Bye("revoked")
         cluster = self.keys.credentials.cluster
-        if known.is_client:
-            members = public_entries(cluster.members)
-            return AdmissionResponse((), 1, bytes(KEY_SIZE), cluster.changes, members)
+        if registered.is_client:
+            return AdmissionResponse(
+                secrets=(),
+                number=1,  # Any number but 0 tells the client that it has been admitted.
+                traffic=bytes(KEY_SIZE),
+                changes=cluster.changes,
+                members=public_entries(cluster.members),
+            )
         return cluster
 
     # Background maintenance.
@@ -348,25 +404,9 @@ class AdmissionController:
         while True:
             self._awake = trio.Event()
             try:
-                if self._must_save:
-                    await self._save()
-                if self._must_register():
-                    await self._register()
-                elif self._log.leads() and self._is_key_old():
-                    await self.rotate(COMMIT_TIMEOUT, with_secret=False)
-                elif self._log.leads() and (
-                    departed := self.registry.remaining().keys() & self._long_absent()
-                    | self._exited_clients()
-                ):
-                    await self._log.execute(
-                        MemberRegistry,
-                        RemoveMembers(tuple(sorted(departed))),
-                        timeout=COMMIT_TIMEOUT,
-                    )
-                elif not (had_leader or self._has_leader_contact()):
-                    await self._fetch_keys()
+                await self._maintain(had_leader=had_leader)
             except (MicroosError, OSError):
-                self._runtime.counters["admission.failures"] += 1
+                self._runtime.counters["admission.failures"] += 1  # The next round tries again.
             had_leader = self._has_leader_contact()
             me = self.keys.members.get(self._node)
             if had_leader and me is not None and not me.revoked:
@@ -374,62 +414,86 @@ class AdmissionController:
             with self._clock.timeout_at(self._clock.now() + POLL_INTERVAL):
                 await self._awake.wait()
 
-    def _keeps_majority(self, nodes: Collection[NodeId]) -> bool:
-        voters, views = self._log.configuration.voters, self._directory.adverts.group()
-        alive = [v for v in voters if v in views and views[v].state == "alive" and v in nodes]
-        return 2 * len(alive) > len(voters)
+    async def _maintain(self, *, had_leader: bool) -> None:
+        """Save the keys if they have changed, and then do the most urgent job, if there is one."""
+        if self._must_save:
+            await self._save()
+        if self._must_register():
+            await self._register()
+            return
+        if self._log.leads():
+            if self._is_key_old():
+                await self.rotate(COMMIT_TIMEOUT, with_secret=False)
+                return
+            absent_members = self.registry.remaining().keys() & self._long_absent()
+            departed = absent_members | self._exited_clients()
+            if departed:
+                command = RemoveMembers(tuple(sorted(departed)))
+                await self._log.execute(MemberRegistry, command, timeout=COMMIT_TIMEOUT)
+                return
+        # One round without a leader may be just an election, but two suggest a missed rotation.
+        if not had_leader and not self._has_leader_contact():
+            await self._fetch_keys()
+
+    def _keeps_majority(self, remaining: Collection[NodeId]) -> bool:
+        """Return whether a majority of the voters is both alive and among `remaining`."""
+        voters = self._log.configuration.voters
+        group = self._directory.adverts.group()
+        alive = {node_id for node_id, health in group.items() if health.state == "alive"}
+        able = [node_id for node_id in voters if node_id in alive and node_id in remaining]
+        return 2 * len(able) > len(voters)
 
     def _has_leader_contact(self) -> bool:
+        group = self._log.member_group
+        if group is None:
+            return self._log.has_leader
         # `leader` remains set for a while after the leader stops accepting this node's key.
-        log = self._log
-        return (
-            log.member_group.consensus.has_active_leader
-            if log.member_group is not None
-            else log.has_leader
-        )
+        return group.consensus.has_active_leader
 
     def _long_absent(self) -> set[NodeId]:
         """Return the diskless nodes that died or left more than `REMOVE_AFTER` seconds ago."""
-        members, limit = self._directory, self._clock.now() - REMOVE_AFTER
-        views = members.adverts.group()
-        return {
-            member.node_id
-            for member in members.all()
-            if member.state > MemberState.SUSPECT
-            and member.since < limit
-            and (member.node_id not in views or views[member.node_id].durable is False)
-        }
+        cutoff = self._clock.now() - REMOVE_AFTER
+        group = self._directory.adverts.group()
+        absent = set()
+        for member in self._directory.all():
+            is_gone = member.state > MemberState.SUSPECT
+            health = group.get(member.node_id)
+            is_diskless = health is None or health.durable is False
+            if is_gone and is_diskless and member.since < cutoff:
+                absent.add(member.node_id)
+        return absent
 
     def _exited_clients(self) -> set[NodeId]:
         """Return the clients without a data directory that have left or have long been absent.
 
         A removed machine can't be revoked, so one that may still hold locks stays registered.
         """
-        now, group = self._clock.now(), self._log.member_group
+        now = self._clock.now()
+        self._schedule_removals(now)
+        due = {node_id for node_id, remove_at in self._remove_at.items() if remove_at <= now}
+        group = self._log.member_group
         assert group is not None
-        in_session = {
-            registered_id(each.node_id) for each in group.state_machines.sessions().values()
-        }
-        states = {registered_id(m.node_id): m.state for m in self._directory.all()}
-        self._remove_at = {
-            node_id: min(
-                self._remove_at.get(node_id, inf),
-                now + (POLL_INTERVAL if state is MemberState.LEFT else REMOVE_AFTER),
-            )
-            for node_id, member in self.registry.members.items()
-            if member.is_client and member.is_ephemeral and not member.revoked
-            if (state := states.get(node_id)) is not MemberState.ALIVE
-        }
-        return {node_id for node_id, due in self._remove_at.items() if due <= now} - in_session
+        sessions = group.state_machines.sessions().values()
+        return due - {registered_id(session.node_id) for session in sessions}
+
+    def _schedule_removals(self, now: float) -> None:
+        """Rebuild `_remove_at`, so that a client that is alive again drops out of it."""
+        states = {registered_id(member.node_id): member.state for member in self._directory.all()}
+        previous = self._remove_at
+        self._remove_at = {}
+        for node_id, machine in self.registry.members.items():
+            is_removable = machine.is_client and machine.is_ephemeral and not machine.revoked
+            state = states.get(node_id)
+            if is_removable and state is not MemberState.ALIVE:
+                delay = POLL_INTERVAL if state is MemberState.LEFT else REMOVE_AFTER
+                self._remove_at[node_id] = min(previous.get(node_id, inf), now + delay)
 
     def _addresses(self) -> list[Address]:
         """Return the addresses of current and former members, and of the seeds."""
-        members = self._directory
-        known = [m.address for m in members.all() if not m.is_client] + [
-            m.address for m in members.former
-        ]
-        seeds = sorted(self._seeds.addresses())
-        return [address for address in known + seeds if address != self._me.address]
+        addresses = [member.address for member in self._directory.all() if not member.is_client]
+        addresses += [member.address for member in self._directory.former]
+        addresses += sorted(self._seeds.addresses())
+        return [address for address in addresses if address != self._me.address]
 
     def _is_key_old(self) -> bool:
         # Clock skew can put the key's creation time in the future.
@@ -437,7 +501,7 @@ class AdmissionController:
 
     async def _save(self) -> None:
         """Persist the keys. If the write fails, for example on a full disk, `run` retries it."""
-        self._must_save = False
+        self._must_save = False  # Cleared first, because the keys may change during the write.
         try:
             await write_small(self._runtime.disk, FILE, encode(self.keys.credentials))
         except StorageError:
@@ -450,48 +514,52 @@ class AdmissionController:
         Any other node was registered when it was admitted, even if it hasn't received the
         corresponding Raft log entry yet.
         """
-        return not self.registry.key_number and [*self.keys.members] == [self._node]
+        return not self.registry.key_number and list(self.keys.members) == [self._node]
 
     async def _register(self) -> None:
         """Register this node as the cluster's first member."""
-        me, key = self._me, self.keys.credentials.cluster.traffic
-        copy = encrypt_traffic_key(me, key, 1)
-        await self._log.execute(
-            MemberRegistry,
-            RegisterFirstMember(self._audit_context(), me, copy),
-            timeout=COMMIT_TIMEOUT,
-        )
+        copy = encrypt_traffic_key(self._me, self.keys.credentials.cluster.traffic, number=1)
+        command = RegisterFirstMember(self._audit_context(), self._me, copy)
+        await self._log.execute(MemberRegistry, command, timeout=COMMIT_TIMEOUT)
 
     async def _fetch_keys(self) -> None:
         """Fetch the current traffic key from another member, in case we missed a rotation."""
         members = [member for member in self.keys.members.values() if not member.is_client]
-        trusted = {member.key[:32] for member in members if not member.revoked}
-        former = (member.address for member in members if member.node_id != self._node)
-        for address in dict.fromkeys([*self._addresses(), *former]):
-            try:
-                cluster = await request_admission(
-                    self._runtime,
-                    address,
-                    self._label,
-                    self.keys.credentials.private,
-                    AdmissionRequest(self._me),
-                    trusted,
-                    POLL_INTERVAL / 2,
-                )
-            except UnauthorizedError as error:
-                # `unauthenticated` means that we don't trust the peer's key yet, which is expected
-                # if the peer joined recently.
-                if error.reason != "unauthenticated":
-                    self.keys.admission_error = str(error)
-            except UnavailableError:
-                pass
-            else:
-                current = self.keys.credentials.cluster
-                # Compare key numbers too, because a revoked member could have sent us the latest
-                # registry while withholding the rotated key.
-                if (cluster.changes, cluster.number) > (current.changes, current.number):
-                    self.keys.admission_error = ""
-                    self.keys.adopt(cluster)
-                    self._transport.disconnect_unregistered()
-                    await self._save()
-                    return
+        trusted = {signing_key(member.key) for member in members if not member.revoked}
+        registered = [member.address for member in members if member.node_id != self._node]
+        for address in dict.fromkeys([*self._addresses(), *registered]):
+            offered = await self._request_keys(address, trusted)
+            if offered is None:
+                continue
+            current = self.keys.credentials.cluster
+            # Compare key numbers too, because a revoked member could have sent us the latest
+            # registry while withholding the rotated key.
+            if (offered.changes, offered.number) > (current.changes, current.number):
+                self.keys.admission_error = ""
+                self.keys.adopt(offered)
+                self._transport.disconnect_unregistered()
+                await self._save()
+                return
+
+    async def _request_keys(
+        self, address: Address, trusted: Collection[bytes]
+    ) -> AdmissionResponse | None:
+        """Return the keys that the node at `address` holds, or None if it doesn't provide any."""
+        try:
+            return await request_admission(
+                self._runtime,
+                address,
+                self._label,
+                self.keys.credentials.private,
+                AdmissionRequest(self._me),
+                trusted,
+                POLL_INTERVAL / 2,
+            )
+        except UnauthorizedError as error:
+            # `unauthenticated` means that we don't trust the peer's key yet, which is expected if
+            # the peer joined recently.
+            if error.reason != "unauthenticated":
+                self.keys.admission_error = str(error)
+            return None
+        except UnavailableError:
+            return None

@@ -12,7 +12,7 @@ and the public keys of the other machines, and all worker processes on the machi
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 
 import msgspec
@@ -73,6 +73,12 @@ def machine_id_of(public_key: bytes) -> NodeId:
     return NodeId(hashlib.sha256(public_key).hexdigest()[:16])
 
 
+def are_usable_secrets(secrets: Sequence[bytes], exposed: int) -> bool:
+    """Return whether the primary secret is unexposed, and no two secrets have the same key ID."""
+    key_ids = {key_id(secret) for secret in secrets}
+    return exposed < len(secrets) and len(key_ids) == len(secrets)
+
+
 def _public_key(private: bytes) -> bytes:
     # `cryptography` takes several megabytes, and a cluster without join tokens may not need it.
     from microos._net.certificates import MemberKey
@@ -85,7 +91,9 @@ class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
 
     private: bytes
     """The private key of the member's `MemberKey` pair."""
-    cluster: AdmissionResponse = AdmissionResponse((bytes(32),), 0, bytes(32), 0, ())
+    cluster: AdmissionResponse = AdmissionResponse(
+        secrets=(bytes(32),), number=0, traffic=bytes(32), changes=0, members=()
+    )
     """The cluster's keys. Their `number` is 0 until the node has been admitted."""
 
     def own_entry(self) -> RegisteredMember:
@@ -126,7 +134,8 @@ async def obtain_credentials(
     """
     data = await read_small(runtime.disk, FILE)
     saved = MemberCredentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
-    if saved.cluster.number:
+    is_admitted = saved.cluster.number != 0
+    if is_admitted:
         if settings.secret is not None and not uses_tokens(settings):
             raise _mode_mismatch("that uses join tokens", "remove the secret")
         return saved
@@ -136,6 +145,7 @@ async def obtain_credentials(
         raise _mode_mismatch(
             "that does not use join tokens", "remove bootstrap=tokens or the join token"
         )
+
     # Persist the private key first, so that a retry after a lost response uses the same key.
     await write_small(runtime.disk, FILE, encode(saved))
     me = RegisteredMember(node_id, name, _public_key(saved.private), address)
@@ -143,9 +153,13 @@ async def obtain_credentials(
         me = msgspec.structs.replace(
             me, node_id=machine_id_of(me.key), is_client=True, is_ephemeral=is_ephemeral
         )
+
     if settings.join_token is None:
+        # With bootstrap=tokens, this node creates the cluster, and so generates its first keys.
         secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
-        cluster = AdmissionResponse(secrets, 1, runtime.entropy(32), 0, (me,))
+        cluster = AdmissionResponse(
+            secrets, number=1, traffic=runtime.entropy(32), changes=0, members=(me,)
+        )
     else:
         token = parse_token(settings.join_token)
         log_event(runtime.observe, "info", "node.admitting", address=token.address)
@@ -155,8 +169,8 @@ async def obtain_credentials(
             settings.cluster,
             saved.private,
             AdmissionRequest(me, token.secret),
-            {token.key},
-            JOIN_TIMEOUT,
+            trusted={token.key},
+            timeout=JOIN_TIMEOUT,
         )
     credentials = MemberCredentials(saved.private, cluster)
     await write_small(runtime.disk, FILE, encode(credentials))
@@ -198,6 +212,7 @@ async def request_admission(
             await connection.stream.send_all(pack_preface(label_hash(label), FLAG_ADMISSION))
             tls_factory = admission_tls(runtime, label, request.member.node_id, private)
             await connection.start_tls(tls_factory.dial(), runtime.clock)
+            # Check the key before sending the request, which may contain the token's secret.
             if connection.certified_key not in trusted:
                 raise UnauthorizedError(
                     f"the node at {address} did not issue this join token; create a new token with "
@@ -214,15 +229,15 @@ async def request_admission(
     finally:
         if connection is not None:
             connection.stream.abort()
+
     match response:
         case AdmissionResponse(secrets=()) if request.member.is_client:
             return response
-        case AdmissionResponse(secrets, exposed=exposed) if (
-            exposed < len(secrets) == len(set(map(key_id, secrets)))
-        ):
+        case AdmissionResponse(secrets, exposed=exposed) if are_usable_secrets(secrets, exposed):
             return response
         case Bye(reason) if reason in REJECTIONS:
             raise UnauthorizedError(f"{address}: {REJECTIONS[reason]}", reason=reason)
+    # The exchange timed out, the node has no quorum, or its response makes no sense.
     raise UnavailableError(
         f"the node at {address} is not ready to admit new members; try again later"
     )
@@ -234,8 +249,8 @@ def admission_tls(
     """Return a TLS context whose certificates only prove possession of a private key."""
     from microos._net.tls import TlsContext  # Imported lazily because it loads OpenSSL.
 
-    known = hashlib.sha256(b"microos admission 1" + label.encode()).digest()
-    keyring = Keyring((known,), label)
+    public_secret = hashlib.sha256(b"microos admission 1" + label.encode()).digest()
+    keyring = Keyring((public_secret,), label)
     return TlsContext(
         keyring, label=label, name="", node=node_id, entropy=runtime.entropy, private=private
     )

@@ -12,7 +12,7 @@ import msgspec
 
 from microos._base.limits import KEY_SIZE, KEYS_MAX
 from microos._base.types import NodeId, is_untrusted, registered_id
-from microos._cluster.admission.credentials import MemberCredentials
+from microos._cluster.admission.credentials import MemberCredentials, are_usable_secrets
 from microos._cluster.admission.registry import MemberRegistry
 from microos._cluster.denials import DenialLog
 from microos._cluster.local_node import LocalNode
@@ -29,6 +29,11 @@ OLD_KEY_RETENTION = 1.5
 
 
 _SECRETS_CONTEXT = ("cluster secrets",)
+
+
+def signing_key(public: bytes) -> bytes:
+    """Return the Ed25519 half of a `MemberKey.public`, which is the key in its certificates."""
+    return public[:32]
 
 
 def encrypt_traffic_key(member: RegisteredMember, traffic: bytes, number: int) -> bytes:
@@ -57,9 +62,10 @@ def _decrypt_secrets(
         DecryptionError: If a faulty member encrypted something other than a list of keys.
     """
     data = Keyring((traffic,), label).decrypt_value(ciphertext, _SECRETS_CONTEXT)
-    secrets = tuple(data[at : at + KEY_SIZE] for at in range(1, len(data), KEY_SIZE))
-    is_whole = len(data) - 1 == len(secrets) * KEY_SIZE <= KEYS_MAX * KEY_SIZE
-    if not (is_whole and data[0] < len(secrets) == len(set(map(key_id, secrets)))):
+    # The first byte is the number of exposed secrets, and the secrets follow it.
+    secrets = tuple(data[start : start + KEY_SIZE] for start in range(1, len(data), KEY_SIZE))
+    is_whole = len(data) == 1 + len(secrets) * KEY_SIZE
+    if not is_whole or len(secrets) > KEYS_MAX or not are_usable_secrets(secrets, data[0]):
         raise DecryptionError("the decrypted data encryption secrets are malformed")
     return secrets, data[0]
 
@@ -79,11 +85,15 @@ class RegisteredKeys:
     def machine_of(self, node_id: NodeId) -> RegisteredMember | None:
         """Return the machine that may use a node ID. A client can't use a trusted node's ID."""
         member = self.members.get(registered_id(node_id))
-        return member if member is not None and member.is_client == is_untrusted(node_id) else None
+        if member is None or member.is_client != is_untrusted(node_id):
+            return None
+        return member
 
     def is_registered(self, key: bytes) -> bool:
         """Return whether a certificate's key belongs to a machine that hasn't been revoked."""
-        return any(each.key[:32] == key and not each.revoked for each in self.members.values())
+        return any(
+            signing_key(each.key) == key and not each.revoked for each in self.members.values()
+        )
 
     def rejection_reason(self, hello: Hello, key: bytes) -> str:
         """Return the reason to reject a peer, or an empty string.
@@ -96,7 +106,7 @@ class RegisteredKeys:
             return "unregistered"
         if member.revoked:
             return "revoked"
-        if member.key[:32] != key:
+        if signing_key(member.key) != key:
             return "identity"
         # A client without a service would evade the rules that deny access to its service.
         allowed = member.services if member.is_client else ("", *member.services)
@@ -124,7 +134,8 @@ class RegisteredKeys:
 
     def _learn_members(self) -> None:
         """Update `members` from the registry or the last admission response, whichever is newer."""
-        latest, changes = self.credentials.cluster, self.registry.changes
+        latest = self.credentials.cluster
+        changes = self.registry.changes
         if changes and changes >= latest.changes:
             members = tuple(self.registry.members.values())
             latest = msgspec.structs.replace(latest, changes=changes, members=members)
@@ -141,7 +152,8 @@ class ClusterKeys(RegisteredKeys):
         super().__init__(credentials)
         self._runtime = local.runtime
         self._clock = local.runtime.clock
-        self._label = label = local.settings.cluster
+        label = local.settings.cluster
+        self._label = label
         self._node = local.node_id
         self._denials = denials
         self.own_key = MemberKey(credentials.private)
@@ -163,29 +175,35 @@ class ClusterKeys(RegisteredKeys):
         if not is_signed(member.key, announcement, proof):
             self._runtime.counters["admission.forged"] += 1
             reason = "the announcement has an invalid signature and may be forged"
-            denial = AccessDenied("cluster.announce", "", member.name, reason, True)
+            denial = AccessDenied(
+                "cluster.announce", account="", source=member.name, reason=reason, enforced=True
+            )
             self._denials.report(denial)
             return False
         return True
 
     def apply_registry(self) -> None:
         """Adopt the current keys and members from the replicated registry."""
-        registry, current = self.registry, self.credentials.cluster
-        if registry.key_number > current.number and self._node in registry.copies:
+        is_rotated = self.registry.key_number > self.credentials.cluster.number
+        if is_rotated and self._node in self.registry.copies:
             try:
-                number = registry.key_number
-                key = self.own_key.decrypt(registry.copies[self._node], _traffic_key_info(number))
-                if len(key) != KEY_SIZE:
-                    raise DecryptionError(f"expected a key of {KEY_SIZE} bytes, got {len(key)}")
-                secrets, exposed = _decrypt_secrets(registry.secrets, key, self._label)
-                self._replace_key(
-                    msgspec.structs.replace(
-                        current, number=number, traffic=key, secrets=secrets, exposed=exposed
-                    )
-                )
+                self._replace_key(self._decrypt_rotated_keys())
             except DecryptionError:
+                # A faulty member wrote the entry, which must not stop this node.
                 self._runtime.counters["admission.unreadable_key"] += 1
         self._learn_members()
+
+    def _decrypt_rotated_keys(self) -> AdmissionResponse:
+        """Return the cluster's keys as of the registry, or raise `DecryptionError`."""
+        registry = self.registry
+        number = registry.key_number
+        key = self.own_key.decrypt(registry.copies[self._node], _traffic_key_info(number))
+        if len(key) != KEY_SIZE:
+            raise DecryptionError(f"expected a key of {KEY_SIZE} bytes, got {len(key)}")
+        secrets, exposed = _decrypt_secrets(registry.secrets, key, self._label)
+        return msgspec.structs.replace(
+            self.credentials.cluster, number=number, traffic=key, secrets=secrets, exposed=exposed
+        )
 
     def adopt(self, cluster: AdmissionResponse) -> None:
         """Adopt the keys and the member list from another member's admission response."""
@@ -194,7 +212,8 @@ class ClusterKeys(RegisteredKeys):
 
     def _replace_key(self, cluster: AdmissionResponse) -> None:
         """Phase in a new traffic key or, after a revocation, switch to it immediately."""
-        old, new = self.credentials.cluster.traffic, cluster.traffic
+        old = self.credentials.cluster.traffic
+        new = cluster.traffic
         unexposed = cluster.secrets[: len(cluster.secrets) - cluster.exposed]
         # This also detects a revocation that this node missed while it was offline.
         is_revocation = self.secrets.first not in unexposed
@@ -204,10 +223,13 @@ class ClusterKeys(RegisteredKeys):
         if is_revocation or key_id(old) == key_id(new):  # A keyring can't hold an ID twice.
             self.traffic.replace((new,))
             return
+
+        # A keyring encrypts with its first key and accepts all of them. Each node accepts the new
+        # key before anyone uses it, and the old one for a while after, so no datagram is lost.
         self.traffic.replace((old, new))
 
         def use(*keys: bytes) -> None:
-            if self.credentials.cluster.traffic == new:
+            if self.credentials.cluster.traffic == new:  # Otherwise, a later rotation has begun.
                 self.traffic.replace(keys)
 
         now = self._clock.now()

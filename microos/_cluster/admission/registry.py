@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from math import inf
 from typing import Annotated
 
 import msgspec
@@ -181,9 +180,11 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
     def remaining(self, without: str = "") -> dict[NodeId, RegisteredMember]:
         """Return the members that hold the keys, excluding `without` and its former node IDs."""
         omitted = self.members.get(NodeId(without))
-        key = omitted.key if omitted is not None else b""
+        omitted_key = omitted.key if omitted is not None else b""
         return {
-            n: m for n, m in self.members.items() if not (m.revoked or m.is_client) and m.key != key
+            node_id: member
+            for node_id, member in self.members.items()
+            if _holds_keys(member) and member.key != omitted_key
         }
 
     def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
@@ -204,7 +205,8 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
         events: list[object],
     ) -> RegistryCommandApplied:
         """Apply one command. Cost: O(members) for `RotateTrafficKey`."""
-        self.time, self._revision = stamp.time, pack_position(stamp.epoch, stamp.index)
+        self.time = stamp.time
+        self._revision = pack_position(stamp.epoch, stamp.index)
         self._apply(command, stamp.time)
         self.changes += 1
         events.append(RegistryChanged())
@@ -212,57 +214,90 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
 
     def _apply(self, command: RegistryCommand, now: int) -> None:
         match command:
-            case RegisterFirstMember(about, member, encrypted_key):
-                if self.members:
-                    return
-                self._add(member, about)
-                self.key_number, self.key_time = 1, _unix_time(about)
-                self.copies[member.node_id] = encrypted_key
-            case CreateJoinToken() if not self.members:
-                raise RejectedError("the cluster has no members yet")
-            case CreateJoinToken(about, digest, services, ttl, uses, client_only):
-                if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
-                    ended = (
-                        d
-                        for d, token in self.tokens.items()
-                        if not token.uses or token.has_expired(now, about)
-                    )
-                    del self.tokens[next(ended, next(iter(self.tokens)))]
-                self.tokens[digest] = JoinTokenRecord(
-                    digest, services, now + ttl, uses, client_only, about.time + ttl // 1000
-                )
-                self._log(about, "create join token", ", ".join(services))
-            case RegisterMember(about, b"", member):
-                former = [m for m in self.members.values() if m.key == member.key]
-                if not former or any(m.revoked or m.is_client for m in former):
-                    raise _denial("unregistered", f"node {member.node_id} is not a member")
-                self._add(msgspec.structs.replace(former[0], node_id=member.node_id), about)
+            case RegisterFirstMember():
+                self._register_first(command)
+            case CreateJoinToken():
+                self._create_token(command, now)
+            case RegisterMember(secret=b""):
+                self._rejoin(command)
             case RegisterMember():
                 self._join(command, now)
             case RotateTrafficKey():
                 self._rotate(command)
-            case RemoveMembers(nodes):
-                for node_id in nodes:
-                    if node_id in self.members and not self.members[node_id].revoked:
-                        del self.members[node_id]
-                        self.copies.pop(node_id, None)
-            case RevokeClient(about, machine_id):
-                client = self.members.get(machine_id)
-                if client is None or not client.is_client:
-                    raise ConflictError(f"{machine_id} is not a client", reason="absent")
-                self.tokens.pop(client.token, None)
-                self.members[machine_id] = msgspec.structs.replace(
-                    client, revoked=_unix_time(about)
-                )
-                self._log(about, "revoke machine", client.name, machine_id)
+            case RemoveMembers():
+                self._remove(command)
+            case RevokeClient():
+                self._revoke_client(command)
+
+    def _register_first(self, command: RegisterFirstMember) -> None:
+        if self.members:
+            return  # This command needs no token, so it must never admit a second machine.
+        self._add(command.member, command.about)
+        self.key_number = 1
+        self.key_time = _unix_time(command.about)
+        self.copies[command.member.node_id] = command.encrypted_key
+
+    def _create_token(self, command: CreateJoinToken, now: int) -> None:
+        if not self.members:
+            raise RejectedError("the cluster has no members yet")
+        about = command.about
+        if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
+            self._evict_token(now, about)
+        self.tokens[command.digest] = JoinTokenRecord(
+            command.digest,
+            command.services,
+            expires_at=now + command.ttl,
+            uses=command.uses,
+            client_only=command.client_only,
+            expires_at_wall=about.time + command.ttl // 1000,
+        )
+        self._log(about, "create join token", ", ".join(command.services))
+
+    def _evict_token(self, now: int, about: AuditContext) -> None:
+        """Discard the oldest token that is spent or expired, or else the oldest of all."""
+        for digest, token in self.tokens.items():
+            if not token.uses or token.has_expired(now, about):
+                del self.tokens[digest]
+                return
+        del self.tokens[next(iter(self.tokens))]
+
+    def _rejoin(self, command: RegisterMember) -> None:
+        """Register a known member's key under its new node ID, with the same restrictions."""
+        applicant = command.member
+        entries = [member for member in self.members.values() if member.key == applicant.key]
+        if not entries or not all(map(_holds_keys, entries)):
+            raise _denial("unregistered", f"node {applicant.node_id} is not a member")
+        self._add(msgspec.structs.replace(entries[0], node_id=applicant.node_id), command.about)
+
+    def _remove(self, command: RemoveMembers) -> None:
+        for node_id in command.nodes:
+            member = self.members.get(node_id)
+            if member is not None and not member.revoked:
+                del self.members[node_id]
+                self.copies.pop(node_id, None)
+
+    def _revoke_client(self, command: RevokeClient) -> None:
+        machine_id = command.machine_id
+        client = self.members.get(machine_id)
+        if client is None or not client.is_client:
+            raise ConflictError(f"{machine_id} is not a client", reason="absent")
+        self.tokens.pop(client.token, None)  # It could join again if the token has uses left.
+        revoked_at = _unix_time(command.about)
+        self.members[machine_id] = msgspec.structs.replace(client, revoked=revoked_at)
+        self._log(command.about, "revoke machine", client.name, machine_id)
 
     def _join(self, command: RegisterMember, now: int) -> None:
-        digest, member = hashlib.sha256(command.secret).digest(), command.member
-        token, known = self.tokens.get(digest), self.members.get(member.node_id)
-        if known is not None and known.revoked:
-            raise _denial("revoked", f"node {member.node_id} was revoked")
-        if known is not None and (known.key, known.token) == (member.key, digest):
-            return  # This is a retry of a request that already succeeded.
+        """Admit a machine in exchange for one use of its join token."""
+        member = command.member
+        digest = hashlib.sha256(command.secret).digest()
+        registered = self.members.get(member.node_id)
+        if registered is not None:
+            if registered.revoked:
+                raise _denial("revoked", f"node {member.node_id} was revoked")
+            if registered.key == member.key and registered.token == digest:
+                return  # This is a retry of a request that already succeeded.
+
+        token = self.tokens.get(digest)
         if token is None:
             raise _denial("token_unknown", "the join token is unknown to this cluster")
         if token.has_expired(now, command.about):
@@ -271,37 +306,43 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
             raise _denial("token_used", "the join token has already been used")
         if token.client_only and not member.is_client:
             raise _denial("client_only", "the join token only admits clients")
+
+        # The token decides which services are allowed, whatever the machine has asked for.
         member = msgspec.structs.replace(member, services=token.services, token=digest)
         self._add(member, command.about)
         self.tokens[digest] = msgspec.structs.replace(token, uses=token.uses - 1)
         self._log(command.about, "admit machine", member.name, str(member.address))
 
     def _add(self, member: RegisteredMember, about: AuditContext) -> None:
+        """Register a machine, evicting revoked ones if necessary, or else change nothing."""
         if member.node_id in self.members:
             raise _denial("identity", f"node {member.node_id} is registered with a different key")
         if not is_valid_address(member.address):
             raise RejectedError("invalid member address")
-        if is_untrusted(member.node_id) or (
-            member.is_client and member.node_id != machine_id_of(member.key)
-        ):
+        has_wrong_client_id = member.is_client and member.node_id != machine_id_of(member.key)
+        if is_untrusted(member.node_id) or has_wrong_client_id:
             raise _denial("identity", f"{member.node_id} is not a valid ID for this machine")
+
         member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)
-        current = [*self.members.values(), member]
-        while len(current) > limits.REGISTERED_MAX or len(encode(current)) > limits.REGISTERED_SIZE:
-            oldest = min(current, key=lambda each: each.revoked or inf)
-            if not oldest.revoked:
+        entries = [*self.members.values(), member]
+        while len(entries) > limits.REGISTERED_MAX or len(encode(entries)) > limits.REGISTERED_SIZE:
+            revoked = [entry for entry in entries if entry.revoked]
+            if not revoked:
                 raise _denial("full", f"the member registry is full ({len(self.members)} members)")
-            current.remove(oldest)
-        self.members = {each.node_id: each for each in current}
+            entries.remove(min(revoked, key=lambda entry: entry.revoked))
+        self.members = {entry.node_id: entry for entry in entries}
 
     def _rotate(self, command: RotateTrafficKey) -> None:
         remaining = self.remaining(without=command.revoked)
-        if command.revoked not in ("", *self.members):
+        if command.revoked and command.revoked not in self.members:
             raise ConflictError(f"{command.revoked} is not a member", reason="absent")
         if not remaining:
             raise RejectedError("cannot revoke the last member of the cluster")
+        # The sender encrypted the key for the members that it knew, so one that has joined since
+        # would be locked out.
         if command.number != self.key_number + 1 or command.copies.keys() != remaining.keys():
             raise ConflictError("the cluster membership changed concurrently; retry the operation")
+
         about = command.about
         if command.revoked:
             self.tokens.clear()  # The revoked member may have issued tokens for itself.
@@ -309,11 +350,14 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
             self._log(about, "revoke machine", name, command.revoked)
         else:
             self._log(about, "replace keys")
+        # This marks every node ID under which the revoked machine's key is registered.
         for node_id, member in self.members.items():
-            if not (member.revoked or member.is_client or node_id in remaining):
+            if _holds_keys(member) and node_id not in remaining:
                 self.members[node_id] = msgspec.structs.replace(member, revoked=_unix_time(about))
-        self.key_number, self.key_time = command.number, _unix_time(about)
-        self.copies, self.secrets = command.copies, command.secrets
+        self.key_number = command.number
+        self.key_time = _unix_time(about)
+        self.copies = command.copies
+        self.secrets = command.secrets
 
     def _log(self, about: AuditContext, action: str, target: str = "", details: str = "") -> None:
         self.audit.append(about.record(self._revision, action, target, details))
@@ -326,15 +370,24 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
     # Snapshots and invariants.
 
     def dump(self) -> _RegistryState:
-        members, tokens = tuple(self.members.values()), tuple(self.tokens.values())
-        key = self.key_number, self.key_time, self.copies, self.secrets
-        return _RegistryState(members, tokens, *key, self.changes, self.audit.snapshot())
+        return _RegistryState(
+            members=tuple(self.members.values()),
+            tokens=tuple(self.tokens.values()),
+            number=self.key_number,
+            time=self.key_time,
+            copies=self.copies,
+            secrets=self.secrets,
+            changes=self.changes,
+            audit=self.audit.snapshot(),
+        )
 
     def load(self, state: _RegistryState) -> None:
         self.members = {member.node_id: member for member in state.members}
         self.tokens = {token.digest: token for token in state.tokens}
-        self.key_number, self.key_time = state.number, state.time
-        self.copies, self.secrets = state.copies, state.secrets
+        self.key_number = state.number
+        self.key_time = state.time
+        self.copies = state.copies
+        self.secrets = state.secrets
         self.changes = state.changes
         self.audit = AuditTrail(limits.MEMBER_CHANGES, state.audit)
 
@@ -352,6 +405,10 @@ class MemberRegistry(TypedStateMachine[RegistryCommand, RegistryCommandApplied, 
 def public_entries(members: Iterable[RegisteredMember]) -> tuple[RegisteredMember, ...]:
     """Return what a client needs in order to authenticate its peers."""
     return tuple(msgspec.structs.replace(member, token=b"") for member in members)
+
+
+def _holds_keys(member: RegisteredMember) -> bool:
+    return not member.revoked and not member.is_client
 
 
 def _denial(reason: str, message: str) -> UnauthorizedError:

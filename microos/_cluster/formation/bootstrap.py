@@ -84,7 +84,8 @@ class Bootstrapper:
         if isinstance(message, SeedView):
             self.census.receive(message, sender)
             return
-        self._drops += len(self._inbox) == INBOX
+        if len(self._inbox) == INBOX:
+            self._drops += 1
         self._inbox.append((message, sender))
         self._awake.set()
 
@@ -103,35 +104,45 @@ class Bootstrapper:
 
     async def run(self) -> InitialCluster:
         """Participate until this node belongs to a cluster, and return that cluster."""
-        census, share_at = self.census, self._clock.now()
+        share_at = self._clock.now()
         while True:
             now = self._clock.now()
-            census.update(self._survey())
-            acceptors = census.acceptors
+            self.census.update(self._survey())
             if now >= share_at:
                 share_at = now + SURVEY_INTERVAL
-                for node_id in census.audience:
-                    self._send(node_id, Channel.BOOTSTRAP, encode(census.view))
-            self._core.update_reachable(acceptors, self._eligible(acceptors.nodes), now)
-            if self._found is not None:
-                self._core.cluster_discovered(self._found, now)
-            while self._inbox:
-                message, sender = self._inbox.popleft()
-                self._core.receive(message, sender, now)
-            self._core.wake(now)
-            effects = self._core.take()
-            if effects.persist is not None:
-                state = encode(effects.persist)
-                write = partial(write_small, self._runtime.disk, FILE, state)
-                await retry_while_full(self._clock, write, self._on_diagnostic)
-            for node_id, response in effects.messages:
-                self._send(node_id, Channel.BOOTSTRAP, encode(response))
-            for diagnostic in effects.diagnostics:
-                self._on_diagnostic(diagnostic)
-            if effects.bootstrapped is not None:
-                return effects.bootstrapped
-            if self._inbox:
-                continue
-            self._awake = trio.Event()
-            with self._clock.timeout_at(min(self._core.deadline, share_at)):
-                await self._awake.wait()
+                for node_id in self.census.audience:
+                    self._send(node_id, Channel.BOOTSTRAP, encode(self.census.view))
+
+            self._feed_core(now)
+            cluster = await self._carry_out_effects()
+            if cluster is not None:
+                return cluster
+
+            if not self._inbox:  # More messages may have arrived during a write.
+                self._awake = trio.Event()
+                with self._clock.timeout_at(min(self._core.deadline, share_at)):
+                    await self._awake.wait()
+
+    def _feed_core(self, now: float) -> None:
+        acceptors = self.census.acceptors
+        self._core.update_reachable(acceptors, self._eligible(acceptors.nodes), now)
+        if self._found is not None:
+            self._core.cluster_discovered(self._found, now)
+        while self._inbox:
+            message, sender = self._inbox.popleft()
+            self._core.receive(message, sender, now)
+        self._core.wake(now)
+
+    async def _carry_out_effects(self) -> InitialCluster | None:
+        """Do what the core asks for, and return the cluster once there is one."""
+        effects = self._core.take()
+        # Persist before responding. An acceptor that forgot a promise in a crash could help two
+        # proposers to a majority each, and they would create two clusters.
+        if effects.persist is not None:
+            write = partial(write_small, self._runtime.disk, FILE, encode(effects.persist))
+            await retry_while_full(self._clock, write, self._on_diagnostic)
+        for node_id, response in effects.messages:
+            self._send(node_id, Channel.BOOTSTRAP, encode(response))
+        for diagnostic in effects.diagnostics:
+            self._on_diagnostic(diagnostic)
+        return effects.bootstrapped

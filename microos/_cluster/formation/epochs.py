@@ -15,7 +15,7 @@ import trio
 
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
-from microos._base.types import Term
+from microos._base.types import NodeId, Term
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.client.group import ClientGroup
 from microos._cluster.consensus.disk.files import OpenLog
@@ -76,7 +76,9 @@ class EpochMonitor:
 
     def begin(self, scope: trio.CancelScope) -> None:
         """Start an epoch. All of its Raft group's tasks must run inside `scope`."""
-        self._scope, self.ended, self.open_next = scope, trio.Event(), None
+        self._scope = scope
+        self.ended = trio.Event()
+        self.open_next = None
 
     def _end(self, open_next: Callable[[], Awaitable[OpenLog]]) -> None:
         """Leave this epoch's group, and continue with the log that `open_next` returns."""
@@ -100,20 +102,25 @@ class EpochMonitor:
                 heard_at = self._clock.now()
             is_silent = self._clock.now() - heard_at >= LEADERLESS_TIMEOUT
             for node_id in self._finder.in_later_epoch(ours):
-                if not is_silent and node_id not in all_voters(group.state_machines.configuration):
+                is_voter = node_id in all_voters(group.state_machines.configuration)
+                if not (is_silent or is_voter):
                     continue
-                try:
-                    deadline = self._clock.now() + CONFIRM_TIMEOUT
-                    reply = await self._parts.transport.calls.attempt(
-                        node_id, CONFIRM, b"", deadline
-                    )
-                    found = _decode_cluster(reply.body)
-                except MicroosError:
+                theirs = await self._ask_for_epoch(node_id)
+                if theirs is None or theirs.id != ours.id:
                     continue
-                if found.id == ours.id and 0 < found.epoch - ours.epoch <= SKIPPED_EPOCHS_MAX:
+                if ours.epoch < theirs.epoch <= ours.epoch + SKIPPED_EPOCHS_MAX:
                     # The node that started the new epoch is the only initial voter.
-                    self._end(partial(self._files.join, InitialCluster(found.id, found.epoch)))
+                    self._end(partial(self._files.join, InitialCluster(theirs.id, theirs.epoch)))
                     return
+
+    async def _ask_for_epoch(self, node_id: NodeId) -> InitialCluster | None:
+        """Return a member's cluster and epoch, or None if it can't have them confirmed."""
+        deadline = self._clock.now() + CONFIRM_TIMEOUT
+        try:
+            reply = await self._parts.transport.calls.attempt(node_id, CONFIRM, b"", deadline)
+            return _decode_cluster(reply.body)
+        except MicroosError:
+            return None
 
     async def _confirm(self, call: IncomingCall) -> bytes:
         """Return the cluster ID and epoch after confirming them with a majority.
@@ -187,25 +194,28 @@ class EpochMonitor:
         group = await self._log.wait_member(deadline)
         await group.barrier(deadline)
         state_machines = group.state_machines
-        node_id, voters = self._parts.local.node_id, all_voters(state_machines.configuration)
+        node_id = self._parts.local.node_id
+        voters = all_voters(state_machines.configuration)
         if node_id not in voters:
             names = names_of(self._parts.members.all())
+            voter_names = ", ".join(names.get(voter_id, voter_id) for voter_id in voters)
             raise RejectedError(
                 f"node {names[node_id]!r} is not a voter, and only a voter can replace the cluster "
-                "state; use one of these nodes: "
-                + ", ".join(names.get(node, node) for node in voters)
+                f"state; use one of these nodes: {voter_names}"
             )
+
+        # There must be no `await` from here until `_end`, or the old epoch's group could apply
+        # further entries to the replaced state.
         state_machines.replace(chunks)
         state_machines.time = max(state_machines.time, time)
         on_replaced()
 
-        async def begin() -> OpenLog:
-            await self._parts.state_machines.save_files()
-            return await self._files.begin_epoch(
-                max(state_machines.epoch, after) + 1, state_machines
-            )
+        async def open_next() -> OpenLog:
+            await self._parts.state_machines.save_files()  # The new snapshot refers to them.
+            epoch = max(state_machines.epoch, after) + 1
+            return await self._files.begin_epoch(epoch, state_machines)
 
-        self._end(begin)
+        self._end(open_next)
         await self.ended.wait()
         try:
             await self._readiness.wait_ready(deadline - self._clock.now())

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from microos._base.codec import Decoder, encode
@@ -43,7 +44,9 @@ _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 
 def cluster_tag(id: bytes) -> int:
     """Return the short hash that identifies a cluster in gossip, or 0 for no cluster."""
-    return (u64(id) & 0xFFFF_FFFF or 1) if id else 0
+    if not id:
+        return 0
+    return max(1, u64(id) & 0xFFFF_FFFF)
 
 
 def announce_cluster(id: bytes, epoch: int) -> Callable[[Gossip, float], None]:
@@ -94,7 +97,8 @@ class ClusterFinder:
             seeds_ok: Whether all seeds look healthy, in which case the seed list itself may be
                 wrong.
         """
-        settings, seeds = self._settings, ", ".join(self._settings.seeds)
+        settings = self._settings
+        seeds = ", ".join(self._settings.seeds)
         if not seeds and settings.raft.observer:
             return "waiting for the worker that owns the shared data directory"
         if settings.bootstrap == "join" or self.seeds.needs_expected_count:
@@ -102,7 +106,7 @@ class ClusterFinder:
         is_seed = self._address in self.seeds.addresses()
         if self.bootstrapper is not None:
             acceptors = self.bootstrapper.census.acceptors
-            is_seed |= self._node in acceptors.nodes
+            is_seed = is_seed or self._node in acceptors.nodes
             if settings.bootstrap_expect:
                 return (
                     f"waiting for {acceptors.quorum} nodes with bootstrap_expect="
@@ -124,34 +128,16 @@ class ClusterFinder:
         """
         # A client resolves seeds too, but never bootstraps and needn't load the protocol.
         from microos._cluster.formation.bootstrap import Bootstrapper, read_state
-        from microos.raft.bootstrap import AcceptorsDiffer, Bootstrap, SeedList, single_node_cluster
+        from microos.raft.bootstrap import Bootstrap, single_node_cluster
         from microos.raft.seed_census import SeedCensus
-
-        def on_diagnostic(diagnostic: object) -> None:
-            if isinstance(diagnostic, DiskFull | DiskWritable):
-                on_disk(diagnostic)
-                return
-            if isinstance(diagnostic, AcceptorsDiffer) and (
-                sender := self._members.address_book.address_of(diagnostic.sender)
-            ):
-                self._differing[sender] = diagnostic.theirs
-            self._runtime.observe("bootstrap", diagnostic)
 
         if self._settings.bootstrap == "solo" or not self._settings.seeds:
             return single_node_cluster(self._node, self._runtime.entropy(16))
-        entries, expected = self.seeds.entries, self._settings.bootstrap_expect
-        seeds = SeedList()
-        # A single seed may be a load balancer or a headless service, which would let every node
-        # find itself, so it only counts if it is this node's own address.
-        if self._settings.bootstrap == "seeds":
-            is_only_seed = len(entries) == 1 and self._address in self.seeds.addresses()
-            if is_only_seed and expected <= 1 and is_literal(entries[0]):
-                log_event(
-                    self._runtime.observe, "warning", "bootstrap.single_node", seed=self._address
-                )
-                return single_node_cluster(self._node, self._runtime.entropy(16))
-            if len(entries) > 1 or expected:
-                seeds = SeedList(entries, expected)
+        if self._is_only_seed():
+            log_event(self._runtime.observe, "warning", "bootstrap.single_node", seed=self._address)
+            return single_node_cluster(self._node, self._runtime.entropy(16))
+
+        seeds = self._seed_list()
         self.bootstrapper = Bootstrapper(
             runtime=self._runtime,
             core=Bootstrap(
@@ -167,15 +153,49 @@ class ClusterFinder:
             survey=self._survey,
             eligible=self._eligible,
             send=self._send,
-            on_diagnostic=on_diagnostic,
+            on_diagnostic=partial(self._on_diagnostic, on_disk),
         )
         self._transport.receivers[Channel.BOOTSTRAP] = self._receive
-        self._members_changed()
+        self._members_changed()  # A member may have announced its cluster already.
         try:
             return await self.bootstrapper.run()
         finally:
             self.bootstrapper = None
             del self._transport.receivers[Channel.BOOTSTRAP]
+
+    def _is_only_seed(self) -> bool:
+        """Return whether the settings ask this node to bootstrap a cluster on its own."""
+        if self._settings.bootstrap != "seeds" or self._settings.bootstrap_expect > 1:
+            return False
+        # A single name may be a load balancer or a headless service, which would let every node
+        # find itself, so the seed only counts if it is literally this node's own address.
+        entries = self.seeds.entries
+        is_single_literal = len(entries) == 1 and is_literal(entries[0])
+        return is_single_literal and self._address in self.seeds.addresses()
+
+    def _seed_list(self) -> SeedList:
+        """Return the seeds that may bootstrap a cluster. With none, this node can only join one."""
+        from microos.raft.bootstrap import SeedList  # See `run`.
+
+        entries = self.seeds.entries
+        expected = self._settings.bootstrap_expect
+        if self._settings.bootstrap == "seeds" and (len(entries) > 1 or expected):
+            return SeedList(entries, expected)
+        return SeedList()
+
+    def _on_diagnostic(
+        self, on_disk: Callable[[DiskFull | DiskWritable], None], diagnostic: object
+    ) -> None:
+        from microos.raft.bootstrap import AcceptorsDiffer  # See `run`.
+
+        if isinstance(diagnostic, DiskFull | DiskWritable):
+            on_disk(diagnostic)
+            return
+        if isinstance(diagnostic, AcceptorsDiffer):
+            sender = self._members.address_book.address_of(diagnostic.sender)
+            if sender is not None:
+                self._differing[sender] = diagnostic.theirs
+        self._runtime.observe("bootstrap", diagnostic)
 
     def _send(self, node_id: NodeId, channel: Channel, body: bytes) -> None:
         if node_id != self._node:
@@ -192,37 +212,38 @@ class ClusterFinder:
         """Return the address of each live node that may hold the Raft log."""
         group = self._members.adverts.group()
         # If a node was replaced by a new one at its address, only one of them is really alive.
-        at = {
-            m.address: m.node_id
-            for m in self._members.all()
-            if m.state == MemberState.ALIVE and m.node_id in group
+        node_at = {
+            member.address: member.node_id
+            for member in self._members.all()
+            if member.state == MemberState.ALIVE and member.node_id in group
         }
-        return {node_id: address for address, node_id in (at | {self._address: self._node}).items()}
+        node_at[self._address] = self._node
+        return {node_id: address for address, node_id in node_at.items()}
 
     def _survey(self) -> SeedSurvey:
         """Match the seeds' addresses with the nodes that advertise them or responded at them."""
         from microos.raft.seed_census import SeedSurvey  # See `run`.
 
-        live, is_local = self._live(), is_loopback(str(self._address))
-        missing = self._members.gossip.core.seeds_missing()
-        node_at = {
-            address: attempt.node_id
-            for address, attempt in missing.items()
-            if attempt.node_id is not None and attempt.node_id in live
-            # Loopback leads to a different node on every host, so it nominates none.
-            if is_local or not is_loopback(str(address))
-        }
+        live = self._live()
+        is_on_loopback = is_loopback(str(self._address))
+        node_at: dict[Address, NodeId] = {}
+        silent = set()
+        for address, attempt in self._members.gossip.core.seeds_missing().items():
+            is_remote = not is_loopback(str(address))
+            # Loopback leads to a different node on every host, so it only nominates one if this
+            # node is on loopback too.
+            may_nominate = is_remote or is_on_loopback
+            if may_nominate and attempt.node_id is not None and attempt.node_id in live:
+                node_at[address] = attempt.node_id
+            if is_remote and attempt.outcome in ("timeout", "failed"):
+                silent.add(address)
         node_at |= {address: node_id for node_id, address in live.items()}
-        silent = {
-            address
-            for address, attempt in missing.items()
-            if attempt.outcome in ("timeout", "failed") and not is_loopback(str(address))
-        }
         return SeedSurvey(self.seeds.found, node_at, live, silent)
 
     def _eligible(self, acceptors: Sequence[NodeId]) -> Sequence[NodeId]:
         """Return the nodes that may become voters."""
-        group, live = self._members.adverts.group(), self._live()
+        group = self._members.adverts.group()
+        live = self._live()
         durable = [node_id for node_id in live if node_id in group and group[node_id].durable]
         # Only the acceptors learn the initial voter set, so at least one voter must be an acceptor.
         return durable if any(node_id in durable for node_id in acceptors) else list(live)
@@ -234,14 +255,17 @@ class ClusterFinder:
         if announced := Counter(self._announced().values()):
             # Choose the most frequently advertised cluster ID, because a faulty member may
             # advertise an incorrect one.
-            [(found, _)] = announced.most_common(1)
-            self.bootstrapper.cluster_found(found)
+            [(cluster, _)] = announced.most_common(1)
+            self.bootstrapper.cluster_found(cluster)
         self.bootstrapper.members_changed()
 
     def in_later_epoch(self, cluster: InitialCluster) -> list[NodeId]:
         """Return the live members that announce a later epoch of this cluster."""
-        announced = self._announced().items()
-        return [n for n, its in announced if its.id == cluster.id and its.epoch > cluster.epoch]
+        return [
+            node_id
+            for node_id, theirs in self._announced().items()
+            if theirs.id == cluster.id and theirs.epoch > cluster.epoch
+        ]
 
     def _announced(self) -> dict[NodeId, InitialCluster]:
         """Return the cluster that each live member announces."""
@@ -250,8 +274,8 @@ class ClusterFinder:
             body = dict(member.states).get(STATE_CLUSTER)
             if body is not None and member.state is MemberState.ALIVE:
                 try:
-                    found = _decode_cluster(body)
-                    announced[member.node_id] = InitialCluster(found.id, found.epoch)
+                    cluster = _decode_cluster(body)
+                    announced[member.node_id] = InitialCluster(cluster.id, cluster.epoch)
                 except RemoteProtocolError:
                     self._runtime.counters["gossip.malformed_state"] += 1
         return announced

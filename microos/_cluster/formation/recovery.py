@@ -80,27 +80,33 @@ async def recover(
             "the data directory contains no cluster state; recover the cluster from another "
             "node, or restore a backup"
         )
+
     state, skipped = replay_all(log, state_machines)
     remembered = await files.remembered()
     members = remembered.members if remembered is not None else ()
-    names = {m.node_id: m.name for m in members}
+    names = {member.node_id: member.name for member in members}
     names[files.identity.node_id] = "this node"
-    found = RecoveryReport(
-        files.identity.cluster.hex(),
-        log.epoch,
-        log.log.last_term,
-        log.log.last_index,
-        tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),
-        tuple((m.node_id, m.name) for m in members if m.state is not MemberState.LEFT),
-        log.log.last_index - min(log.hard_state.commit, log.log.last_index),
-        skipped,
+    others = [member for member in members if member.state is not MemberState.LEFT]
+    last_index = log.log.last_index
+    report = RecoveryReport(
+        cluster=files.identity.cluster.hex(),
+        epoch=log.epoch,
+        term=log.log.last_term,
+        index=last_index,
+        voters=tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),
+        others=tuple((member.node_id, member.name) for member in others),
+        unconfirmed=max(0, last_index - log.hard_state.commit),
+        skipped=skipped,
     )
-    if confirmed:
-        await save_files()
+
+    if not confirmed:
         await log.wal.close()
-        log = await files.begin_epoch(log.epoch + 1, state)
+        return report
+    await save_files()  # The new epoch's snapshot refers to these files, so they come first.
     await log.wal.close()
-    return found
+    new_log = await files.begin_epoch(log.epoch + 1, state)
+    await new_log.wal.close()
+    return report
 
 
 def replay_all(
@@ -132,12 +138,6 @@ def _skipped_entry(
     name = "sessions"
     if entry.kind == EntryKind.COMMAND:
         number = decode_command(entry.data).state_machine
-        name = next(
-            (
-                state_machine.name
-                for state_machine in state_machines
-                if state_machine.number == number
-            ),
-            name,
-        )
+        names = {state_machine.number: state_machine.name for state_machine in state_machines}
+        name = names.get(number, name)
     return SkippedEntry(entry.index, name, f"{type(error).__name__}: {error}")

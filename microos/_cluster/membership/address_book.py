@@ -32,4 +32,6 @@ class AddressBook:
     def name_of(self, node_id: NodeId) -> str:
         """Return a node's display name, or its ID if the name is unknown."""
         member = self._by_id.get(node_id)
-        return member.name or node_id if member is not None else node_id
+        if member is None or not member.name:
+            return node_id
+        return member.name

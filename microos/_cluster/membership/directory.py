@@ -70,7 +70,8 @@ class MemberDirectory:
 
     def any_has_data_dir(self) -> bool:
         """Return whether any live member has a data directory, and so will become a voter."""
-        return any(v.durable and v.state == "alive" for v in self.adverts.group().values())
+        group = self.adverts.group()
+        return any(health.durable and health.state == "alive" for health in group.values())
 
     def possibly_running(self) -> list[GossipMember]:
         """Return the other members that may still be running, for use during shutdown.
@@ -80,24 +81,21 @@ class MemberDirectory:
         process is known to have exited. Otherwise, a network partition could be mistaken for a full
         cluster shutdown.
         """
-        return [
-            m
-            for m in self.all()
-            if m.node_id != self._local.node_id
-            and (
-                m.state <= MemberState.SUSPECT
-                or (
-                    m.state is MemberState.DEAD
-                    and m.since > self.shutdown_started_at
-                    and not m.is_refused
-                )
-            )
-        ]
+        others = [member for member in self.all() if member.node_id != self._local.node_id]
+        return [member for member in others if self._may_be_running(member)]
+
+    def _may_be_running(self, member: GossipMember) -> bool:
+        if member.state is MemberState.DEAD:
+            return member.since > self.shutdown_started_at and not member.is_refused
+        return member.state <= MemberState.SUSPECT
 
     def staying(self) -> list[GossipMember]:
         """Return the members from `possibly_running`, excluding clients and stopping nodes."""
-        running = self.possibly_running()
-        return [m for m in running if not m.is_client and health_of(m).phase != "draining"]
+        return [
+            member
+            for member in self.possibly_running()
+            if not member.is_client and health_of(member).phase != "draining"
+        ]
 
     def may_announce(self, node_id: NodeId, service: str) -> bool:
         """Return whether a node's join token, if it has one, allows it to announce a service."""
@@ -132,7 +130,9 @@ class MemberDirectory:
         others = [address for address in added if address != self._local.address]
         # Don't contact seeds during shutdown, because joining would announce this node as alive
         # again.
-        if (others or removed) and not (self.is_departing or self._local.is_untrusted):
+        if self.is_departing or self._local.is_untrusted:
+            return
+        if others or removed:
             self.gossip.update(lambda gossip, now: gossip.join(others, now, removed))
 
     def forget(self, node_id: NodeId) -> None:
@@ -154,6 +154,7 @@ class MemberDirectory:
             self._clock.call_at(due, self._notify)
 
     def _notify(self) -> None:
-        self._notified_at, self._is_notification_due = self._clock.now(), False
+        self._notified_at = self._clock.now()
+        self._is_notification_due = False
         for callback in self._callbacks:
             callback()

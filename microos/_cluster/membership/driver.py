@@ -104,12 +104,14 @@ class GossipDriver:
         self.members: tuple[GossipMember, ...] = self.core.members()
         """An immutable snapshot of every known member, as of the last turn."""
         self._gossiped = self.members
+        """The core's snapshot from which `members` was built."""
         self._reported: dict[NodeId, GossipMember] = {}
         """The members that this node learns about by other means than gossip (`report`)."""
         self._next_change = -inf
         """The earliest time for the next throttled change notification."""
         self._is_change_due = False
         self._remember: MemberFile | None = None
+        """The latest member file that has yet to be written."""
         self._remember_awake = trio.Event()
         self._nursery: trio.Nursery | None = None
         self._alarm = Alarm(self.runtime.clock, lambda: self.core.deadline, self.turn)
@@ -131,9 +133,9 @@ class GossipDriver:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                remembered = self.core.take()
-                if remembered.persist is not None:
-                    await self._write(remembered.persist)
+                effects = self.core.take()
+                if effects.persist is not None:
+                    await self._write(effects.persist)
                 nursery.start_soon(self._save_member_file)
                 nursery.start_soon(self._alarm.run)
                 if self.udp is not None:
@@ -152,6 +154,7 @@ class GossipDriver:
             self.turn()
 
     def _datagram(self, data: bytes, source: Address) -> None:
+        """Authenticate a datagram, and handle it unless it may be a replay."""
         try:
             packet = unpack_datagram(data, self.label, self.keyring)
             if self.user_credential is not None:
@@ -168,13 +171,16 @@ class GossipDriver:
         if self.keyring is None and self.user_credential is None:  # Only in the simulator.
             self._packet(packet, source)
             return
+
+        # The guard holds a new sender's packets back until it has responded to a challenge, so one
+        # datagram can release none or several.
         verdict = self._replay_guard.receive(packet, source)
         if verdict.is_replay:
             self._drop(source, "replayed")
         if verdict.contact:
             self.send_datagram(verdict.contact, source, is_contact=True)
-        for taken in verdict.accepted:
-            self._packet(*taken)
+        for accepted, accepted_from in verdict.accepted:
+            self._packet(accepted, accepted_from)
 
     def _verify_user(
         self, credential: UserCredential, packet: Datagram, source: Address
@@ -250,19 +256,23 @@ class GossipDriver:
 
         On a trusted node, these are the untrusted clients. On such a client, they are all others.
         """
-        before, self._reported = self._reported, {}
+        before = self._reported
+        self._reported = {}
         changes: list[object] = []
         for member in members:
             old = before.get(member.node_id)
-            if old is not None and old.state is member.state:
+            if old is None or old.state is not member.state:
+                # `since` is a time on this node's clock, so the reported value is meaningless.
+                self._reported[member.node_id] = replace(member, since=self._clock.now())
+                changes += _transitions(old, member)
+            else:
                 current = replace(member, since=old.since)
                 self._reported[member.node_id] = old if old == current else current
-                continue
-            self._reported[member.node_id] = replace(member, since=self._clock.now())
-            changes += _transitions(old, member)
-        changes += (MemberReaped(node_id) for node_id in before if node_id not in self._reported)
+        changes += [MemberReaped(node_id) for node_id in before if node_id not in self._reported]
+
+        # Publish first, so that whoever handles an event finds the change in `members`.
         if self._reported != before:
-            self._gossiped = ()
+            self._gossiped = ()  # This makes `_publish` rebuild `members`.
             self.turn()
         for change in changes:
             self.on_diagnostic(change)
@@ -292,10 +302,10 @@ class GossipDriver:
     def _publish(self) -> None:
         """Publish any membership change, subject to throttling."""
         if self._is_change_due:
-            return
+            return  # `_publish_later` is already scheduled.
         members = self.core.members()
         if members is self._gossiped:
-            return
+            return  # The core returns the same tuple until something changes.
         if len(members) > MANY_MEMBERS:
             now = self._clock.now()
             if now < self._next_change:
@@ -317,9 +327,9 @@ class GossipDriver:
 
     async def _dial(self, dial: DialRequest) -> None:
         result = await self.links.dial(dial.address, dial.node_id, dial.timeout)
-        dialled = DialCompleted(dial.address, result.node_id, result.boot, result.outcome)
+        completed = DialCompleted(dial.address, result.node_id, result.boot, result.outcome)
         sender = GossipSender(result.boot or BootId(0), dial.address, result.node_id)
-        self.core.receive(dialled, sender, self._clock.now())
+        self.core.receive(completed, sender, self._clock.now())
         self.turn()
 
     async def _save_member_file(self) -> None:
@@ -327,7 +337,8 @@ class GossipDriver:
             while self._remember is None:
                 self._remember_awake = trio.Event()
                 await self._remember_awake.wait()
-            remember, self._remember = self._remember, None
+            remember = self._remember
+            self._remember = None
             await self._write(remember)
             await self._clock.sleep_until(self._clock.now() + MEMBER_FILE_INTERVAL)
 
@@ -344,7 +355,7 @@ def _transitions(old: GossipMember | None, new: GossipMember) -> list[object]:
     was_live = old is not None and old.state <= MemberState.SUSPECT
     match new.state:
         case MemberState.DEAD:
-            return [MemberDied(new.node_id, new.boot, new.is_refused)] * was_live
+            return [MemberDied(new.node_id, new.boot, new.is_refused)] if was_live else []
         case MemberState.LEFT:
             return [] if old is None else [MemberLeft(new.node_id)]
         case _ if old is None or old.state is MemberState.LEFT:

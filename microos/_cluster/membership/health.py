@@ -135,7 +135,8 @@ class HealthAnnouncer:
         Cancellation, Ctrl-C and `sys.exit` are how applications are asked to stop, so they aren't
         failures. This method is thread-safe.
         """
-        self._has_failed |= isinstance(error, Exception)
+        if isinstance(error, Exception):
+            self._has_failed = True
 
     def _announce(self, **changes: object) -> None:
         self._advert = msgspec.structs.replace(self._advert, **changes)

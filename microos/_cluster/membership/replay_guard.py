@@ -77,15 +77,15 @@ class ReplayGuard:
 
     def receive(self, packet: Datagram, source: Address) -> PacketVerdict:
         """Decide what to do with an authenticated packet."""
-        known = self._replays.knows(packet.sender)
-        if packet.sender == self._me or (
-            known and not self._replays.is_new(packet.sender, packet.counter)
-        ):
+        if packet.sender == self._me:  # Someone has reflected one of our own packets.
+            return PacketVerdict(is_replay=True)
+        is_verified = self._replays.knows(packet.sender)
+        if is_verified and not self._replays.is_new(packet.sender, packet.counter):
             return PacketVerdict(is_replay=True)
         if packet.is_contact:
             return self._contact(packet)
-        if known:
-            return PacketVerdict(((packet, source),))
+        if is_verified:
+            return PacketVerdict(accepted=((packet, source),))
         waiting = self._challenge(packet.sender)
         if len(waiting.packets) < BUFFERED_MAX:
             waiting.packets[packet.counter] = (packet, source)
@@ -102,8 +102,8 @@ class ReplayGuard:
             return PacketVerdict(accepted)
         # Piggyback our own challenge on the response, so that the handshake completes in three
         # packets.
-        known = self._replays.knows(packet.sender)
-        ours = 0 if known else self._challenge(packet.sender).challenge
+        is_verified = self._replays.knows(packet.sender)
+        ours = 0 if is_verified else self._challenge(packet.sender).challenge
         return PacketVerdict(accepted, _CONTACT.pack(packet.sender, challenge, ours))
 
     def _accept(self, packet: Datagram, response: int) -> Sequence[Packet]:
@@ -113,10 +113,11 @@ class ReplayGuard:
             return ()
         del self._waiting[packet.sender]
         self._replays.begin(packet.sender, packet.counter, REORDER_WINDOW)
-        retained = sorted(waiting.packets.items())
-        return tuple(
-            kept_packet for n, kept_packet in retained if self._replays.is_new(packet.sender, n)
-        )
+        accepted = []
+        for counter, buffered in sorted(waiting.packets.items()):
+            if self._replays.is_new(packet.sender, counter):
+                accepted.append(buffered)
+        return tuple(accepted)
 
     def _challenge(self, sender: BootId) -> PendingChallenge:
         waiting = self._waiting.get(sender)
@@ -124,7 +125,8 @@ class ReplayGuard:
             if len(self._waiting) >= CHALLENGES_MAX:
                 del self._waiting[next(iter(self._waiting))]
             (number,) = _NUMBER.unpack(self._entropy(_NUMBER.size))
-            waiting = self._waiting[sender] = PendingChallenge(number | 1, {})
+            waiting = PendingChallenge(number | 1, {})  # 0 would mean no challenge.
+            self._waiting[sender] = waiting
         return waiting
 
     def check(self) -> None:

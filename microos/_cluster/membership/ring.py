@@ -118,8 +118,9 @@ class RingOwnership:
         gossip no longer remembers the old number, so without this step the ring would permanently
         reject this process as outdated.
         """
-        incarnation, boot = self.state_machine.state.newest.get(
-            self.owner.node_id, (0, self.owner.boot)
-        )
+        newest = self.state_machine.state.newest.get(self.owner.node_id)
+        if newest is None:
+            return
+        incarnation, boot = newest
         if boot != self.owner.boot:
             self._members.gossip.update(lambda gossip, now: gossip.supersede(incarnation, now))

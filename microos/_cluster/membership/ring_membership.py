@@ -18,7 +18,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import NodeId, is_untrusted
+from microos._base.types import Address, NodeId, is_untrusted
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import health_of
 from microos.errors import RemoteProtocolError
@@ -178,35 +178,40 @@ class RingMembership:
     def lacks_log(self, node_id: NodeId) -> bool:
         """Return whether a member has announced that it has no log replica. Cost: O(members)."""
         return any(
-            m.node_id == node_id and not self._advert(m).has_log for m in self._membership.members
+            member.node_id == node_id and not self._advert(member).has_log
+            for member in self._membership.members
         )
 
     def group(self) -> dict[NodeId, MemberHealth]:
         """Return the autopilot's view of the potential Raft group members. Cost: O(members)."""
         return {
-            member.node_id: self._group_view(member)
+            member.node_id: self._member_health(member)
             for member in self._membership.members
             if may_hold_log(member)
         }
 
-    def _group_view(self, member: GossipMember) -> MemberHealth:
+    def _member_health(self, member: GossipMember) -> MemberHealth:
         advert = self._advert(member)
-        departure = advert.departure
-        # A permanent departure is always announced before the node leaves the gossip cluster, so
-        # treat an unannounced departure as temporary.
-        has_stopped = departure == "stop" or (departure == "" and member.state is MemberState.LEFT)
-        has_left = departure == "leave" or self._is_revoked(member.node_id)
+        state: Literal["alive", "suspect", "dead", "stopped", "left"]
+        if advert.departure == "leave" or self._is_revoked(member.node_id):
+            state = "left"
+        elif advert.departure == "stop" or member.state is MemberState.LEFT:
+            # A permanent departure is always announced before the node leaves the gossip cluster,
+            # so treat an unannounced departure as temporary.
+            state = "stopped"
+        else:
+            state = STATES[member.state]
         return MemberHealth(
-            "left" if has_left else "stopped" if has_stopped else STATES[member.state],
-            member.since,
-            None if advert is NO_ADVERT else advert.durable,
-            advert.zone,
-            member.address.host,
-            advert.writable,
-            advert.cluster_version,
-            self._membership.links.is_linked(member.node_id),
-            health_of(member).phase == "draining",
-            advert.participate and not advert.in_sync_epoch,
+            state=state,
+            since=member.since,
+            durable=None if advert is NO_ADVERT else advert.durable,
+            zone=advert.zone,
+            host=member.address.host,
+            writable=advert.writable,
+            cluster_version=advert.cluster_version,
+            linked=self._membership.links.is_linked(member.node_id),
+            draining=health_of(member).phase == "draining",
+            awaits_ring=advert.participate and not advert.in_sync_epoch,
         )
 
     def table(self) -> RingMemberTable:
@@ -220,39 +225,46 @@ class RingMembership:
         Only one process can bind an address, so the old process must have exited and its replicas
         are lost.
         """
-        members = [m for m in self._membership.members if not is_untrusted(m.node_id)]
-        newest = {
-            (m.name, m.address): m.incarnation for m in members if m.state is MemberState.ALIVE
-        }
-        dead = [member for member in members if member.state is MemberState.DEAD]
-        names = Counter(member.name for member in dead)
-        addresses = Counter(member.address for member in dead if not member.is_leaf)
+        members = [
+            member for member in self._membership.members if not is_untrusted(member.node_id)
+        ]
+        live_incarnations: dict[tuple[str, Address], int] = {}
+        # A process in a crash loop leaves dead members behind that share its name or address.
+        deaths_by_name: Counter[str] = Counter()
+        deaths_by_address: Counter[Address] = Counter()
+        for member in members:
+            if member.state is MemberState.ALIVE:
+                live_incarnations[member.name, member.address] = member.incarnation
+            elif member.state is MemberState.DEAD:
+                deaths_by_name[member.name] += 1
+                if not member.is_leaf:
+                    deaths_by_address[member.address] += 1
+
         views = []
         for member in members:
             advert = self._advert(member)
             is_replaced = (
                 member.state is MemberState.DEAD
-                and newest.get((member.name, member.address), 0) > member.incarnation
+                and live_incarnations.get((member.name, member.address), 0) > member.incarnation
             )
-            views.append(
-                RingMemberView(
-                    member.node_id,
-                    member.boot,
-                    member.incarnation,
-                    "left" if is_replaced else STATES[member.state],
-                    member.since,
-                    advert.participate,
-                    advert.weight,
-                    advert.zone,
-                    advert.in_sync_epoch,
-                    max(names[member.name], addresses[member.address]),
-                    advert.entries_filled,
-                    advert.is_full,
-                    member.address.host,
-                    stage=advert.stage,
-                    has_saved_keys=advert.has_saved_keys,
-                )
+            view = RingMemberView(
+                node_id=member.node_id,
+                boot=member.boot,
+                incarnation=member.incarnation,
+                state="left" if is_replaced else STATES[member.state],
+                since=member.since,
+                participate=advert.participate,
+                weight=advert.weight,
+                zone=advert.zone,
+                in_sync_epoch=advert.in_sync_epoch,
+                crashes=max(deaths_by_name[member.name], deaths_by_address[member.address]),
+                entries_filled=advert.entries_filled,
+                is_full=advert.is_full,
+                host=member.address.host,
+                stage=advert.stage,
+                has_saved_keys=advert.has_saved_keys,
             )
+            views.append(view)
         return tuple(views)
 
     def _advert(self, member: GossipMember) -> RingAdvert:

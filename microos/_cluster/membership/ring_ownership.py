@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -47,9 +46,6 @@ from microos.ring.planner import RingCommandFinished, RingPlanner
 from microos.ring.reports import InSyncReport, RingMemberTable
 from microos.ring.ring import Ring
 from microos.settings import RingSettings
-
-if TYPE_CHECKING:
-    from microos.ring.planner import RingPlanner
 
 NUMBER = 5
 
@@ -83,9 +79,8 @@ class OwnershipStateMachine(TypedStateMachine[RingCommand, RingCommandResult, ms
         self, command: RingCommand, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> RingCommandResult:
         """Apply one command. Cost: 5 to 20 ms for `ProposeRingEpoch`, 2 ms for others."""
-        applied = self._apply(
-            self.state, command, Revision(pack_position(stamp.epoch, stamp.index))
-        )
+        revision = Revision(pack_position(stamp.epoch, stamp.index))
+        applied = self._apply(self.state, command, revision)
         if applied.state is not self.state:
             self._set_state(applied.state)
         if isinstance(applied.result, RingCommandRejected):
@@ -180,7 +175,7 @@ class OwnershipProposer:
         report = decode_report(body)
         if report.owner.node_id == sender:
             self.report(report)
-        return b"\xc0"
+        return b"\xc0"  # None, in MessagePack.
 
     async def run(self) -> None:
         """Run the planner on the leader after each change, and at least once per second."""
@@ -192,7 +187,8 @@ class OwnershipProposer:
                 continue
             if self._planner is None:
                 self._planner = RingPlanner(self.settings)
-            if not await self._plan(self._planner):
+            has_submitted = await self._plan(self._planner)
+            if not has_submitted:
                 wake_at = min(self._planner.deadline, next_second(self.clock.now()))
                 with self.clock.timeout_at(wake_at):
                     await self._notified.wait()

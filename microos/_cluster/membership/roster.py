@@ -113,39 +113,44 @@ class ClientRoster(TypedStateMachine[AnnounceClient, None, _RosterState]):
         if not is_valid_address(command.address):
             raise RejectedError("invalid client address")
         record = b"" if command.has_left else command.record
-        siblings = [
-            len(member.record)
-            for member in self.members()
-            if member.state is MemberState.ALIVE
-            and member.node_id != command.node_id
-            and registered_id(member.node_id) == registered_id(command.node_id)
-        ]
-        if (
-            len(siblings) >= limits.CLIENT_PROCESSES_MAX
-            or sum(siblings) + len(record) > limits.CLIENT_RECORDS_MAX
-        ):
-            raise LimitError(
-                f"a machine may run at most {limits.CLIENT_PROCESSES_MAX} clients, whose services "
-                f"may take {limits.CLIENT_RECORDS_MAX} bytes to describe; admit another machine"
-            )
-        ring = RingAdvert(False, zone=command.zone, cluster_version=CLUSTER_VERSION)
+        self._require_quota(command.node_id, record)
+
+        # The client supplies none of its labels and states directly, so it can't claim a role.
+        ring = RingAdvert(participate=False, zone=command.zone, cluster_version=CLUSTER_VERSION)
         health = replace(command.health, failing=())  # It must not discredit other instances.
         member = GossipMember(
-            command.node_id,
-            command.boot,
-            command.name,
-            command.address,
-            MemberState.LEFT if command.has_left else MemberState.ALIVE,
-            Incarnation(stamp.index),
-            {CLIENT: LEAF if command.is_leaf else ""},
-            record,
-            u64(record) if record else 0,
-            ((STATE_RING, encode(ring)), (STATE_HEALTH, encode(health))),
+            node_id=command.node_id,
+            boot=command.boot,
+            name=command.name,
+            address=command.address,
+            state=MemberState.LEFT if command.has_left else MemberState.ALIVE,
+            incarnation=Incarnation(stamp.index),
+            labels={CLIENT: LEAF if command.is_leaf else ""},
+            record=record,
+            record_hash=u64(record) if record else 0,
+            states=((STATE_RING, encode(ring)), (STATE_HEALTH, encode(health))),
             since=0.0,
             score=0,
         )
         self._put(session, member)
         events.append(RosterChanged())
+
+    def _require_quota(self, client_id: NodeId, record: bytes) -> None:
+        """Raise `LimitError` unless the client's machine has room for it and its record."""
+        machine_id = registered_id(client_id)
+        siblings = [
+            member
+            for member in self.members()
+            if member.state is MemberState.ALIVE
+            and member.node_id != client_id
+            and registered_id(member.node_id) == machine_id
+        ]
+        records_size = len(record) + sum(len(sibling.record) for sibling in siblings)
+        if len(siblings) >= limits.CLIENT_PROCESSES_MAX or records_size > limits.CLIENT_RECORDS_MAX:
+            raise LimitError(
+                f"a machine may run at most {limits.CLIENT_PROCESSES_MAX} clients, whose services "
+                f"may take {limits.CLIENT_RECORDS_MAX} bytes to describe; admit another machine"
+            )
 
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
@@ -160,11 +165,16 @@ class ClientRoster(TypedStateMachine[AnnounceClient, None, _RosterState]):
         return (RosterChanged(),) if dead else ()
 
     def _put(self, session: SessionId, member: GossipMember) -> None:
-        self._entries.pop(member.node_id, None)
+        self._entries.pop(member.node_id, None)  # This moves the entry to the end.
         self._entries[member.node_id] = session, member
-        tombstones = [m.node_id for m in self.members() if m.state is not MemberState.ALIVE]
-        for node_id in tombstones[:-TOMBSTONES_MAX]:
+        for node_id in self._tombstones()[:-TOMBSTONES_MAX]:
             del self._entries[node_id]
+
+    def _tombstones(self) -> list[NodeId]:
+        """Return the dead and departed clients, oldest first."""
+        return [
+            member.node_id for member in self.members() if member.state is not MemberState.ALIVE
+        ]
 
     def dump(self) -> _RosterState:
         return _RosterState(tuple(self._entries.values()))
@@ -173,7 +183,7 @@ class ClientRoster(TypedStateMachine[AnnounceClient, None, _RosterState]):
         self._entries = {member.node_id: (session, member) for session, member in state.entries}
 
     def check(self) -> None:
-        assert sum(m.state is not MemberState.ALIVE for m in self.members()) <= TOMBSTONES_MAX
+        assert len(self._tombstones()) <= TOMBSTONES_MAX
 
 
 class MemberTableServer:
@@ -192,24 +202,29 @@ class MemberTableServer:
 
     async def serve(self, call: IncomingCall) -> bytes:
         """Respond to `MEMBERS` once the table differs from the caller's, or after `POLL_WAIT`."""
-        known = _decode_digests(call.body)
-        changes = self._changes(known)
+        digests = _decode_digests(call.body)
+        changes = self._changes(digests)
         with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
             while not (changes.changed or changes.removed):
                 await self._changed.park()
-                changes = self._changes(known)
+                changes = self._changes(digests)
         return encode(changes)
 
-    def _changes(self, known: dict[NodeId, int]) -> MemberChanges:
+    def _changes(self, digests: dict[NodeId, int]) -> MemberChanges:
         if self._table is None:
-            self._table = {m.node_id: (_digest(m), m) for m in self._members.all()}
-        changed, size = [], 0
+            self._table = {
+                member.node_id: (_digest(member), member) for member in self._members.all()
+            }
+        changed = []
+        size = 0
         for node_id, (digest, member) in self._table.items():
-            if known.get(node_id) != digest and size < CHANGES_BYTES:
+            if digests.get(node_id) != digest and size < CHANGES_BYTES:
                 changed.append((digest, member))
                 size += len(member.record)
-        return MemberChanges(tuple(changed), tuple(n for n in known if n not in self._table))
+        removed = [node_id for node_id in digests if node_id not in self._table]
+        return MemberChanges(tuple(changed), tuple(removed))
 
 
 def _digest(member: GossipMember) -> int:
+    # `record_hash` stands in for the record. The other two fields are of no use to a client.
     return u64(encode(replace(member, record=b"", since=0.0, score=0)))

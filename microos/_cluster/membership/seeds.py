@@ -56,22 +56,29 @@ class SeedResolver:
                 nursery.start_soon(self._keep_resolving, entry)
 
     async def _keep_resolving(self, entry: str) -> None:
-        runtime, address = self._local.runtime, parse_address(entry)
-        schedule, random = Seed(self._clock.now()), runtime.random(f"seeds/{entry}")
+        """Look a name up repeatedly: with a backoff while this node is alone, and then slowly."""
+        runtime = self._local.runtime
+        address = parse_address(entry)
+        backoff = Seed(self._clock.now())
+        random = runtime.random(f"seeds/{entry}")
+        interval = self._settings.gossip.reconnect_interval
         while not self._members.is_departing:
             try:
-                found = await runtime.network.resolve(address.host, address.port)
+                addresses = await runtime.network.resolve(address.host, address.port)
             except OSError:
+                # The name keeps its last addresses, so a DNS outage doesn't remove any seeds.
                 runtime.counters["seeds.unresolved"] += 1
                 self._failed.add(entry)
             else:
-                self._update(entry, found[:SEEDS_MAX])
-            now, delay = self._clock.now(), self._settings.gossip.reconnect_interval
-            alive = sum(member.state is MemberState.ALIVE for member in self._members.all())
-            if self._local.cluster_id and alive > 1:
-                schedule.reset(now)
+                self._update(entry, addresses[:SEEDS_MAX])
+
+            now = self._clock.now()
+            alive = [member for member in self._members.all() if member.state is MemberState.ALIVE]
+            if self._local.cluster_id and len(alive) > 1:
+                backoff.reset(now)
+                delay = interval
             else:
-                delay = schedule.next_delay(now, delay, random)
+                delay = backoff.next_delay(now, interval, random)
             await self._clock.sleep_until(now + delay)
 
     def _update(self, entry: str, found: Sequence[Address]) -> None:
@@ -96,7 +103,9 @@ class SeedResolver:
         if self.is_resolving and self._clock.now() < self._started_at + SLOW_LOOKUP:
             return ""  # Wait for the other lookups, so that one message covers all names.
         names = ", ".join(entry for entry in self.entries if entry not in self.found)
-        return names and (
+        if not names:
+            return ""
+        return (
             f"seeds: cannot resolve {names}; check the spelling and this host's DNS, or use IP "
             "addresses in `seeds` (--join, MICROOS_SEEDS)"
         )
@@ -109,24 +118,41 @@ class SeedResolver:
             name: This node's name.
             missing: The outcome of the last join attempt for each seed without a live member.
         """
-        found = [problem] if (problem := self.resolution_problem()) else []
-        # It is normal for some addresses of a working name to fail, as in an unused address family.
-        spare = {
+        problems = []
+        if unresolved := self.resolution_problem():
+            problems.append(unresolved)
+
+        spare = self._spare_addresses(missing)
+        rejected = [address for address, attempt in missing.items() if attempt.is_rejection]
+        failed = [
             address
-            for addresses in self.found.values()
-            if any(each not in missing or missing[each].outcome == "ok" for each in addresses)
-            for address in addresses
-        }
-        failed = [each for each in missing if each not in spare and not missing[each].is_rejection]
-        if is_loopback(str(me)) and (causes := self._loopback_problems(me, failed)):
-            return found + causes
+            for address, attempt in missing.items()
+            if not attempt.is_rejection and address not in spare
+        ]
+        if is_loopback(str(me)):
+            causes = self._loopback_problems(me, failed)
+            if causes:
+                return problems + causes  # The seeds' own failures would only be symptoms.
+
         # Combine seeds that failed for the same reason into one message, and list rejections first.
-        alike: dict[str, list[str]] = {}
-        for address, attempt in sorted(missing.items(), key=lambda each: not each[1].is_rejection):
-            problem = self._problem(attempt, me, name)
-            if problem and (attempt.is_rejection or address not in spare):
-                alike.setdefault(problem, []).append(str(address))
-        return found + [f"{', '.join(seeds)}: {problem}" for problem, seeds in alike.items()]
+        seeds_by_problem: dict[str, list[str]] = {}
+        for address in rejected + failed:
+            if problem := self._problem(missing[address], me, name):
+                seeds_by_problem.setdefault(problem, []).append(str(address))
+        for problem, seeds in seeds_by_problem.items():
+            problems.append(f"{', '.join(seeds)}: {problem}")
+        return problems
+
+    def _spare_addresses(self, missing: Mapping[Address, JoinOutcome]) -> set[Address]:
+        """Return all addresses of the seeds that have at least one working address.
+
+        It is normal for the others to fail, for example in an unused address family.
+        """
+        spare: set[Address] = set()
+        for addresses in self.found.values():
+            if any(each not in missing or missing[each].outcome == "ok" for each in addresses):
+                spare.update(addresses)
+        return spare
 
     def _loopback_problems(self, me: Address, failed: Sequence[Address]) -> list[str]:
         """Explain why a node on loopback can't join its cluster, if that is on the network.

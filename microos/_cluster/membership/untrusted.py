@@ -70,8 +70,8 @@ class UntrustedClient:
         seeds: SeedResolver,
         quorum_check: QuorumCheck,
     ) -> None:
-        self._local = local = parts.local
-        self._clock = local.runtime.clock
+        self._local = parts.local
+        self._clock = parts.local.runtime.clock
         self._transport = parts.transport
         self._members = parts.members
         self._keys = keys
@@ -79,7 +79,7 @@ class UntrustedClient:
         self._seeds = seeds
         self._quorum_check = quorum_check
         self._table: dict[NodeId, tuple[int, GossipMember]] = {}
-        self._source: NodeId | None = None
+        """The members, each with its digest, as of the last poll."""
         self._changed = trio.Event()
         self._announcing = trio.Lock()
         self._announced: AnnounceClient | None = None
@@ -90,6 +90,7 @@ class UntrustedClient:
         parts.members.on_change(lambda: self._changed.set())
 
     async def run(self) -> None:
+        """Follow the member table, and announce this client whenever that is necessary."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_members)
             while True:
@@ -100,17 +101,17 @@ class UntrustedClient:
                     await self._save()
                 except MicroosError as error:
                     wake_at = self._clock.now() + RETRY_DELAY
-                    is_lasting = isinstance(error, LimitError | StorageError)
-                    if is_lasting and str(error) != self._problem:
-                        self._problem = str(error)
-                        log_event(
-                            self._local.runtime.observe,
-                            "warning",
-                            "node.client_problem",
-                            reason=self._problem,
-                        )
+                    self._report(error)
                 with self._clock.timeout_at(wake_at):
                     await self._changed.wait()
+
+    def _report(self, error: MicroosError) -> None:
+        """Log an error that retries are unlikely to fix, unless it was the last one logged."""
+        is_lasting = isinstance(error, LimitError | StorageError)
+        if is_lasting and str(error) != self._problem:
+            self._problem = str(error)
+            observe = self._local.runtime.observe
+            log_event(observe, "warning", "node.client_problem", reason=self._problem)
 
     def on_registry_event(self, event: object) -> None:
         """Adopt the registered machines, and disconnect from revoked ones."""
@@ -125,31 +126,38 @@ class UntrustedClient:
             await self._announce()
 
     async def _announce(self) -> None:
+        """Submit this client's roster entry, unless the roster already has it."""
+        # `leave` calls this too, and an older announcement must not overtake the departure.
         async with self._announcing:
-            [me], settings = self._members.gossip.core.members(), self._local.settings
-            health = msgspec.structs.replace(health_of(me), failing=())
-            command = AnnounceClient(
-                me.node_id,
-                me.boot,
-                me.name,
-                me.address,
-                settings.ring.zone,
-                me.record,
-                health,
-                self._has_left,
-                me.is_leaf,
-            )
-            is_alive = self._session is not None and not self._session.lost
-            if command == self._announced and (is_alive or self._has_left):
+            command = self._announcement()
+            has_session = self._session is not None and not self._session.lost
+            # When the session ends, the roster marks a client as dead unless it has left.
+            if command == self._announced and (has_session or self._has_left):
                 return
-            ttl = DerivedTimeouts(settings.raft.election_timeout_max).presence_ttl
+
+            ttl = DerivedTimeouts(self._local.settings.raft.election_timeout_max).presence_ttl
             deadline = self._clock.now() + TIMEOUT
             sessions = (await self._log.wait_joined(deadline)).sessions
             self._announced = None  # A timeout leaves the outcome unknown.
-            # Locks share a session by TTL, and would end this one when they no longer need it.
+            # Locks share a session by TTL, and would end this one when they no longer need it, so
+            # ask for a TTL that is different by the smallest possible amount.
             self._session = await sessions.get(nextafter(ttl, inf), deadline)
             await self._log.execute(ClientRoster, command, timeout=TIMEOUT, session=self._session)
             self._announced = command
+
+    def _announcement(self) -> AnnounceClient:
+        [me] = self._members.gossip.core.members()  # The core never joins, so it knows no others.
+        return AnnounceClient(
+            node_id=me.node_id,
+            boot=me.boot,
+            name=me.name,
+            address=me.address,
+            zone=self._local.settings.ring.zone,
+            record=me.record,
+            health=msgspec.structs.replace(health_of(me), failing=()),
+            has_left=self._has_left,
+            is_leaf=me.is_leaf,
+        )
 
     async def _save(self) -> None:
         """Save the members' keys, so that the next process can find and authenticate them."""
@@ -160,60 +168,91 @@ class UntrustedClient:
             self._saved = credentials
 
     async def _follow_members(self) -> None:
+        """Long-poll one member after another for changes of the member table."""
+        last_responder: NodeId | None = None
         search_at = -inf
         while True:
             # A member that was revoked or partitioned reports all others as dead, so don't keep
             # relying on one that isn't streaming its state.
-            source = self._log.followed or (self._source if self._clock.now() < search_at else None)
+            source = self._log.followed
+            if source is None and self._clock.now() < search_at:
+                source = last_responder
             if source is None:
-                source, search_at = await self._find_member(), self._clock.now() + TIMEOUT
-            self._source = None
+                source = await self._find_member()
+                search_at = self._clock.now() + TIMEOUT
+
+            last_responder = None
             if source is not None:
                 with suppress(MicroosError), self._log.until_following_another(source):
                     await self._poll(source)
-                    self._source = source
-                    continue
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                    last_responder = source
+            if last_responder is None:
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     async def _poll(self, source: NodeId) -> None:
-        known = encode({node_id: digest for node_id, (digest, _) in self._table.items()})
+        digests = encode({node_id: digest for node_id, (digest, _) in self._table.items()})
         deadline = self._clock.now() + POLL_WAIT + TIMEOUT
         reply = await self._transport.calls.attempt(
-            source, MEMBERS, known, deadline, flags=LONG_POLL
+            source, MEMBERS, digests, deadline, flags=LONG_POLL
         )
         changes = _decode_changes(reply.body)
         self._table |= {member.node_id: (digest, member) for digest, member in changes.changed}
         for node_id in changes.removed:
             self._table.pop(node_id, None)
-        me = self._local.node_id
-        self._members.gossip.report(m for _, m in self._table.values() if m.node_id != me)
+        self._members.gossip.report(
+            member for _, member in self._table.values() if member.node_id != self._local.node_id
+        )
 
     async def _find_member(self) -> NodeId | None:
         """Dial all known members and seeds, and return the first member that accepts."""
-        members = (m.address for _, m in self._table.values() if not m.is_client)
-        machines = self._keys.members.values()
-        registered = (m.address for m in machines if not (m.is_client or m.revoked))
-        addresses = sorted({*self._seeds.addresses(), *members, *registered})
         timeout = TIMEOUT * self._transport.links.timeouts.latency_factor
-        found: list[NodeId] = []
-        problems: list[tuple[bool, str]] = []
+        accepted: list[NodeId] = []
+        outcomes: dict[Address, str] = {}
 
         async def dial(address: Address) -> None:
             result = await self._transport.links.dial(address, None, timeout)
+            outcomes[address] = result.outcome
             node_id = result.node_id
+            # Another client may be listening at the address of a former member.
             if result.outcome == "ok" and node_id and registered_id(node_id) == node_id:
-                found.append(node_id)
+                accepted.append(node_id)
                 nursery.cancel_scope.cancel()
-            reason = result.outcome.removeprefix("rejected:")
-            problem = _PROBLEMS.get(reason, f"connection failed ({reason})")
-            # List rejections first, because members that are long gone stay registered.
-            problems.append((reason not in _PROBLEMS, f"{address}: {problem}"))
 
+        addresses = self._member_addresses()
         self._local.runtime.random("members").shuffle(addresses)
         async with trio.open_nursery() as nursery:
             for address in addresses:
                 nursery.start_soon(dial, address)
                 await self._clock.sleep_until(self._clock.now() + DIAL_STAGGER)
-        reasons = (problem for _, problem in sorted(problems)[:3])
-        self._keys.admission_error = "" if found else "; ".join(reasons)
-        return found[0] if found else None
+
+        if not accepted:
+            self._keys.admission_error = _describe_failures(outcomes)
+            return None
+        self._keys.admission_error = ""
+        return accepted[0]
+
+    def _member_addresses(self) -> list[Address]:
+        """Return every address at which a member may be listening."""
+        addresses = set(self._seeds.addresses())
+        for _, member in self._table.values():
+            if not member.is_client:
+                addresses.add(member.address)
+        for machine in self._keys.members.values():
+            if not machine.is_client and not machine.revoked:
+                addresses.add(machine.address)
+        return sorted(addresses)
+
+
+def _describe_failures(outcomes: dict[Address, str]) -> str:
+    """Explain up to three failed dials."""
+    rejections = []
+    failures = []
+    for address, outcome in outcomes.items():
+        reason = outcome.removeprefix("rejected:")
+        if reason in _PROBLEMS:
+            rejections.append(f"{address}: {_PROBLEMS[reason]}")
+        else:
+            failures.append(f"{address}: connection failed ({reason})")
+    # List rejections first, because members that are long gone stay registered.
+    problems = sorted(rejections) + sorted(failures)
+    return "; ".join(problems[:3])

@@ -80,10 +80,12 @@ class HandoverTracker:
         self._backlogs = backlogs
         self._settings = settings
         self._emit = emit
-        self._started_at = self._advanced_at = now
+        self._started_at = now
+        self._advanced_at = now
         self._report_at = now + FIRST_REPORT_DELAY
         self._current: dict[str, HandoverBacklog] = {}
         self._lowest: dict[str, int] = {}
+        """The smallest `remaining` that each backlog has had."""
 
     @property
     def is_pending(self) -> bool:
@@ -93,26 +95,35 @@ class HandoverTracker:
     def poll(self, now: float) -> None:
         """Read every backlog, and log the progress if a report is due."""
         previous = self._current
-        self._current = {name: found for name, read in self._backlogs.items() if (found := read())}
-        for name, backlog in self._current.items():
+        self._current = {}
+        for name, read_backlog in self._backlogs.items():
+            backlog = read_backlog()
+            if backlog is None:
+                continue
+            self._current[name] = backlog
+            # Only a new minimum counts, or a backlog that goes up and down would never stall.
             if name not in previous or backlog.remaining < self._lowest[name]:
-                self._lowest[name], self._advanced_at = backlog.remaining, now
+                self._lowest[name] = backlog.remaining
+                self._advanced_at = now
             elif backlog.marker != previous[name].marker:
                 self._advanced_at = now
+
         if self.is_pending and now >= self._report_at:
             self._report_at = now + REPORT_INTERVAL
-            for name, backlog in self._current.items():
-                if backlog.is_pending:
-                    elapsed = round(now - self._started_at, 1)
-                    log_event(
-                        self._emit,
-                        "info",
-                        "node.draining",
-                        feature=name,
-                        remaining=backlog.description,
-                        seconds=elapsed,
-                        obstacle=backlog.obstacle,
-                    )
+            self._log_progress(now)
+
+    def _log_progress(self, now: float) -> None:
+        for name, backlog in self._current.items():
+            if backlog.is_pending:
+                log_event(
+                    self._emit,
+                    "info",
+                    "node.draining",
+                    feature=name,
+                    remaining=backlog.description,
+                    seconds=round(now - self._started_at, 1),
+                    obstacle=backlog.obstacle,
+                )
 
     def discard(self, name: str) -> None:
         """Forget a backlog whose data is safe without a handover."""
@@ -138,17 +149,19 @@ class HandoverTracker:
             if not backlog.is_at_risk:
                 continue
             if not backlog.has_recipient:
-                cause = "no running node is available to receive the data"
+                # Waiting couldn't have helped, as when the whole cluster stops, so it's no error.
                 log_event(
                     self._emit,
                     "warning",
                     "node.in_memory_data_dropped",
                     feature=name,
                     data=backlog.description,
-                    reason=cause,
+                    reason="no running node is available to receive the data",
                 )
                 continue
-            cause = self._explain(reason) + (f": {backlog.obstacle}" if backlog.obstacle else "")
+            cause = self._explain(reason)
+            if backlog.obstacle:
+                cause += f": {backlog.obstacle}"
             log_event(
                 self._emit,
                 "error",

@@ -106,15 +106,20 @@ class LeaseTracker:
             await drain_calls(deadline)
             with self._clock.timeout_at(deadline):
                 await self._wait_ended()
+                # If the deadline has passed, `drain_calls` may have had to cancel handlers.
                 has_ended = self._clock.now() < deadline
         finally:
             self._expire()
             if not has_ended:
                 self.overdue.reach()
-        # Allow time for lease releases to commit even if the grace period has expired, but don't
-        # wait longer than the lease TTL.
-        now, election = self._clock.now(), self._settings.raft.election_timeout_max
-        deadline = max(now + 2 * election, min(deadline, now + self._settings.sync.ttl))
+        await self._wait_released(deadline)
+
+    async def _wait_released(self, grace_ends_at: float) -> None:
+        now = self._clock.now()
+        # There is no point in waiting beyond the TTL, when the leases expire anyway. However, allow
+        # time for the releases to commit across an election, even after the grace period.
+        deadline = min(grace_ends_at, now + self._settings.sync.ttl)
+        deadline = max(deadline, now + 2 * self._settings.raft.election_timeout_max)
         with self._clock.timeout_at(deadline), self._quorum_check.until_cluster_gone():
             while self._unsettled:
                 await self._changed.park()

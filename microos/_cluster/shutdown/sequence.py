@@ -164,7 +164,8 @@ class ShutdownSequence:
 
     def conclude_interrupted(self) -> None:
         """Report the data at risk if the node's tasks ended in the middle of the handover."""
-        if self._members.shutdown_started_at < inf and not self._members.is_departing:
+        has_begun = self._members.shutdown_started_at < inf
+        if has_begun and not self._members.is_departing:
             now = self._clock.now()
             handovers = HandoverTracker(self._backlogs, self._settings.shutdown, self._emit, now)
             handovers.poll(now)
@@ -198,68 +199,85 @@ class ShutdownSequence:
 
     async def _hand_over_vote(self, *, is_permanent: bool) -> None:
         """Wait until the Raft group no longer needs this node, or report a failed handover."""
-        clock, vote, settings = self._clock, self._vote, self._settings
-        drain_timeout = settings.shutdown.drain_timeout
-        # Allow enough time for one Raft configuration change, even if the shutdown was aborted or
-        # timed out.
-        least = settings.raft.election_timeout_max
-        started_at = self._members.shutdown_started_at
-        limit = (
-            inf if drain_timeout is None else max(started_at + drain_timeout, clock.now() + least)
-        )
-        vote.begin(is_permanent=is_permanent)
-        reason = ""
-        while not await vote.poll():
-            if clock.now() > self._aborted_at + least:
-                reason = "aborted"
-            elif clock.now() > min(limit, vote.deadline):
-                reason = "timeout" if clock.now() > limit else "stalled"
-            if reason:
-                break
-            await clock.sleep_until(clock.now() + POLL_INTERVAL)
-        vote.warn_if_majority_stops(self._emit)
+        self._vote.begin(is_permanent=is_permanent)
+        reason = await self._wait_for_vote()
+        self._vote.warn_if_majority_stops(self._emit)
+
+        # An unfinished handover of the vote is reported in the same way as one of data.
+        backlogs = {"raft": self._vote.backlog}
         handovers = HandoverTracker(
-            {"raft": vote.backlog}, settings.shutdown, self._emit, clock.now()
+            backlogs, self._settings.shutdown, self._emit, self._clock.now()
         )
-        handovers.poll(clock.now())
+        handovers.poll(self._clock.now())
         error = handovers.conclude(self._name, reason)
         self.error = self.error or error
 
+    async def _wait_for_vote(self) -> str:
+        """Poll the vote's handover, and return why the wait was cut short, or an empty string."""
+        clock = self._clock
+        # Allow enough time for one Raft configuration change, even if the shutdown was aborted or
+        # timed out.
+        minimum_wait = self._settings.raft.election_timeout_max
+        drain_timeout = self._settings.shutdown.drain_timeout
+        timeout_at = inf
+        if drain_timeout is not None:
+            drain_ends_at = self._members.shutdown_started_at + drain_timeout
+            timeout_at = max(drain_ends_at, clock.now() + minimum_wait)
+
+        while not await self._vote.poll():
+            if clock.now() > self._aborted_at + minimum_wait:
+                return "aborted"
+            if clock.now() > timeout_at:
+                return "timeout"
+            if clock.now() > self._vote.deadline:
+                return "stalled"
+            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+        return ""
+
     async def _drain(self) -> None:
         """Drain application code and hand over data concurrently, recording any handover error."""
-        clock, settings = self._clock, self._settings.shutdown
-        started_at = self._members.shutdown_started_at = min(
-            self._members.shutdown_started_at, clock.now()
-        )
-        self._members.health.enter("draining")
-        self._members.adverts.end()
-        handovers = HandoverTracker(self._backlogs, settings, self._emit, started_at)
-        work_ended = trio.Event()
-        reason = "aborted"
-        # Cancel scopes are single-use, and this method runs again if `leave` was cancelled.
+        settings = self._settings.shutdown
+        # This method runs again if `leave` was cancelled. The time limits keep counting from the
+        # first run, but a cancel scope can only be used once.
+        started_at = min(self._members.shutdown_started_at, self._clock.now())
+        self._members.shutdown_started_at = started_at
         self._drain_scope = trio.CancelScope()
         if self._aborted_at < inf:
             self._drain_scope.cancel()
+
+        self._members.health.enter("draining")
+        self._members.adverts.end()
+        handovers = HandoverTracker(self._backlogs, settings, self._emit, started_at)
+        reason = "aborted"  # It only stays so if `abort` cancels the scope.
         with self._drain_scope:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end_work, started_at + settings.grace_period, work_ended)
-                while not work_ended.is_set():
-                    handovers.poll(clock.now())
-                    with clock.timeout_at(clock.now() + POLL_INTERVAL):
-                        await work_ended.wait()
+            await self._wait_for_work(handovers, started_at + settings.grace_period)
             self._members.adverts.set_stage("drained")
-            while True:
-                handovers.poll(clock.now())
-                if not handovers.is_pending or handovers.reason_to_give_up(clock.now()):
-                    reason = handovers.reason_to_give_up(clock.now())
-                    break
-                await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            reason = await self._wait_for_data(handovers)
             for name, save in self._savers.items():
                 if await save():
                     handovers.discard(name)
         if reason == "aborted":
-            handovers.poll(clock.now())
+            handovers.poll(self._clock.now())  # The last poll is out of date, if there was one.
         self.error = handovers.conclude(self._name, reason)
+
+    async def _wait_for_work(self, handovers: HandoverTracker, deadline: float) -> None:
+        """Run `_end_work`, while tracking the progress that the handovers make meanwhile."""
+        work_ended = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._end_work, deadline, work_ended)
+            while not work_ended.is_set():
+                handovers.poll(self._clock.now())
+                with self._clock.timeout_at(self._clock.now() + POLL_INTERVAL):
+                    await work_ended.wait()
+
+    async def _wait_for_data(self, handovers: HandoverTracker) -> str:
+        """Poll the handovers, and return why the wait was cut short, or an empty string."""
+        while True:
+            handovers.poll(self._clock.now())
+            reason = handovers.reason_to_give_up(self._clock.now())
+            if reason or not handovers.is_pending:
+                return reason
+            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     async def _end_work(self, deadline: float, ended: trio.Event) -> None:
         """Give application code until `deadline` to finish, then let the features clean up."""

@@ -64,35 +64,46 @@ class VoteHandover:
         self._departed: set[NodeId] = set()
         self._caught_up: dict[NodeId, tuple[int, int]] = {}
         """The furthest `QuorumPong.progress` of each node, capped at `_applied`."""
-        self._advanced_at = self._led_at = 0.0
+        self._advanced_at = 0.0
+        """When a remaining node last came closer to `_applied`."""
+        self._led_at = 0.0
+        """When there last was a leader that could reassign this node's vote."""
 
     def begin(self, *, is_permanent: bool) -> None:
         """Announce the departure."""
         self._is_permanent = is_permanent
         self._applied, _ = self._log.progress()
-        self._advanced_at = self._led_at = self._clock.now()
+        self._advanced_at = self._clock.now()
+        self._led_at = self._advanced_at
+        # This must precede the first ping, or two departing voters could each count on the other.
         self._quorum_check.is_departing = True
         self._members.adverts.end("leave" if is_permanent else "stop")
 
     async def poll(self) -> bool:
         """Check which other members are staying, and return whether this node may exit."""
-        if self._node not in self._log.configuration.members() and not self._leads():
+        is_in_group = self._node in self._log.configuration.members()
+        if not is_in_group and not self._leads():
             return True
-        members = self._log.configuration.members()
-        staying, leader = self._staying(), self._log.leader
-        asked = [n for n in members if n == leader or (n in staying and self._is_needed())]
-        self._pongs = await self._quorum_check.ping(
-            [node_id for node_id in asked if node_id != self._node]
-        )
+        self._pongs = await self._quorum_check.ping(self._nodes_to_ask())
         for node_id, pong in self._pongs.items():
+            # Without the cap, a busy log would look like progress and postpone `deadline` forever.
             progress = min(pong.progress, (self._applied, 0))
             if pong.is_departing:
                 self._departed.add(node_id)
             elif progress > self._caught_up.get(node_id, (-1, 0)):
-                self._caught_up[node_id], self._advanced_at = progress, self._clock.now()
+                self._caught_up[node_id] = progress
+                self._advanced_at = self._clock.now()
         if self._is_replaceable():
             self._led_at = self._clock.now()
         return self._is_complete()
+
+    def _nodes_to_ask(self) -> list[NodeId]:
+        """Return the leader and, if the group depends on this node, all members that may stay."""
+        relevant = {self._log.leader}
+        if self._is_needed():
+            relevant.update(self._staying())
+        relevant.discard(self._node)
+        return [node_id for node_id in self._log.configuration.members() if node_id in relevant]
 
     @property
     def deadline(self) -> float:
@@ -100,9 +111,9 @@ class VoteHandover:
         timeout = LEAVE_TIMEOUT if self._is_permanent else STOP_TIMEOUT
         timeout = max(timeout, 3 * self._settings.raft.election_timeout_max)
         stall_timeout = max(timeout, self._settings.shutdown.stall_timeout)
-        return min(
-            self._advanced_at + stall_timeout, max(self._advanced_at, self._led_at) + timeout
-        )
+        # A leader that could replace this node extends the wait, but only until it has stalled.
+        last_hope_at = max(self._advanced_at, self._led_at)
+        return min(last_hope_at + timeout, self._advanced_at + stall_timeout)
 
     def _leads(self) -> bool:
         return self._log.leader == self._node
@@ -118,23 +129,29 @@ class VoteHandover:
     def _is_complete(self) -> bool:
         """Return whether this node is no longer needed, or waiting longer wouldn't help."""
         if not self._is_needed():
+            # The leader must know of the departure, or it could promote this node as it exits.
             return not any(pong.counts_on_sender for pong in self._pongs.values())
-        configuration, staying = self._log.configuration, self._staying()
+        configuration = self._log.configuration
+        staying = self._staying()
         if not staying:
             # A member that appears dead may only be partitioned, and could never elect a leader
             # without this node's vote.
             return not (self._is_permanent and self._may_any_return())
+        if self._is_permanent:
+            return False  # Wait to be removed from the voters.
         if self._has_majority():
-            return not (self._is_permanent or self._leads())
-        if self._is_permanent or configuration.outgoing:
-            return False
+            return not self._leads()
+        if configuration.outgoing:
+            return False  # The voters are being changed right now.
         # A voter that will restart with its data intact may only be replaced by a node with
         # persistent storage.
-        spares = sum(
-            member.durable is not False and not is_voter(configuration, node_id)
-            for node_id, member in staying.items()
-        )
-        return not spares or failure_tolerance(configuration, staying) + spares < 0
+        spares = [
+            node_id
+            for node_id, health in staying.items()
+            if health.durable is not False and not is_voter(configuration, node_id)
+        ]
+        can_restore_majority = failure_tolerance(configuration, staying) + len(spares) >= 0
+        return not (spares and can_restore_majority)
 
     def backlog(self) -> HandoverBacklog | None:
         """Return a backlog for this node's vote if its transfer is possible but incomplete."""
@@ -173,14 +190,15 @@ class VoteHandover:
 
     def _staying(self) -> Mapping[NodeId, MemberHealth]:
         """Return the running nodes that haven't announced their departure from the group."""
-        views = self._members.adverts.group()
-        return {
-            member.node_id: view
-            for member in self._members.possibly_running()
-            if (view := views.get(member.node_id)) is not None
-            and view.state not in ("left", "stopped")
-            and member.node_id not in self._departed
-        }
+        group = self._members.adverts.group()
+        staying = {}
+        for member in self._members.possibly_running():
+            health = group.get(member.node_id)
+            if health is None or health.state in ("left", "stopped"):
+                continue
+            if member.node_id not in self._departed:  # A ping can be ahead of gossip.
+                staying[member.node_id] = health
+        return staying
 
     def _has_majority(self) -> bool:
         """Return whether a majority of the voters has confirmed that it isn't departing."""
@@ -194,16 +212,13 @@ class VoteHandover:
         A member whose process is known to have exited, because it refused a connection, can return
         only if it has a data directory.
         """
-        views = self._members.adverts.group()
-        ended = {m.node_id for m in self._members.all() if m.is_refused}
-        return any(
-            views[node_id].state == "dead"
-            and node_id not in self._departed
-            and not (
-                self._settings.raft.evidence
-                and node_id in ended
-                and views[node_id].durable is False
-            )
-            for node_id in self._log.configuration.members()
-            if node_id in views
-        )
+        group = self._members.adverts.group()
+        refused = {member.node_id for member in self._members.all() if member.is_refused}
+        for node_id in self._log.configuration.members():
+            health = group.get(node_id)
+            if health is None or health.state != "dead" or node_id in self._departed:
+                continue
+            has_exited = self._settings.raft.evidence and node_id in refused
+            if not has_exited or health.durable is not False:
+                return True
+        return False

@@ -102,30 +102,21 @@ class WorkerRegistry(ABC):
         self, addresses: Sequence[Address], node_id: NodeId, *, is_observer: bool
     ) -> None:
         """Publish the addresses that this process's nodes listen on."""
-
-        def write() -> None:
-            self._own = msgspec.structs.replace(
-                self._own, addresses=tuple(addresses), node_id=node_id, is_observer=is_observer
+        await self._atomically(
+            lambda: self._update(
+                addresses=tuple(addresses), node_id=node_id, is_observer=is_observer
             )
-            self._write()
-
-        await self._atomically(write)
+        )
 
     async def add_boots(self, boots: Sequence[BootId]) -> None:
         """Have these nodes' sessions closed once this worker and its children have exited."""
-        await self._change_boots(lambda known: (*known, *boots))
+        await self._atomically(lambda: self._update(boots=(*self._own.boots, *boots)))
 
     async def remove_boots(self, boots: Sequence[BootId]) -> None:
-        await self._change_boots(lambda known: tuple(each for each in known if each not in boots))
+        def remove() -> None:
+            self._update(boots=tuple(boot for boot in self._own.boots if boot not in boots))
 
-    async def _change_boots(
-        self, change: Callable[[tuple[BootId, ...]], tuple[BootId, ...]]
-    ) -> None:
-        def write() -> None:
-            self._own = msgspec.structs.replace(self._own, boots=change(self._own.boots))
-            self._write()
-
-        await self._atomically(write)
+        await self._atomically(remove)
 
     async def read(self) -> Registrations:
         return await self._atomically(self._read, may_abandon=True)
@@ -155,9 +146,13 @@ class WorkerRegistry(ABC):
         def decide() -> bool:
             live, ended = self._read()
             staying = self.staying(live)
-            if not any(sibling.node_id in able for sibling in staying):
-                known = {sibling.pid for sibling in (*live, *ended.values()) if sibling}
-                if staying or expects_replacement or self._starting_workers() - known:
+            has_recipient = any(sibling.node_id in able for sibling in staying)
+            if not has_recipient:
+                # Waiting only helps if some process may yet become able to take the keys.
+                if staying or expects_replacement:
+                    return False
+                registered_pids = {sibling.pid for sibling in (*live, *ended.values()) if sibling}
+                if self._starting_workers() - registered_pids:
                     return False
             self._update(is_stopping=True)
             return True

@@ -17,7 +17,7 @@ The simulator runs this module too, so files, locks and processes stay behind `r
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -25,7 +25,7 @@ from pathlib import Path
 
 import trio
 
-from microos._base.types import Address, NodeId, is_loopback, parse_port_range
+from microos._base.types import Address, BootId, NodeId, is_loopback, parse_port_range
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipStateMachine
 from microos._cluster.workers.registry import (
@@ -103,29 +103,35 @@ class DirectorySharing:
                 "directory writable, or free up disk space",
                 reason="failed",
             ) from error
-        if self.member_settings.data_dir is not None and is_observer:
-            own.shutdown.write_file = self._siblings.write_file
         own.tasks.spawn(partial(self._follow_siblings, own))
         own.readiness.siblings = self._other_workers
         own.shutdown.on_coordinate(partial(self.prepare_stop, own))
         if is_observer:
-            own.readiness.member = None
-            bind, _ = port_ranges(self.member_settings)
-            if 0 < bind.first == bind.last and not is_loopback(str(own.local.address)):
-                log_event(
-                    own.telemetry.emit,
-                    "warning",
-                    "node.worker_port_missing",
-                    bind=str(bind),
-                    advice=(
-                        "this worker listens on a random port, which a firewall or port mapping "
-                        "won't let through; set `bind` to a range (HOST:FIRST-LAST) with a port "
-                        "for each worker"
-                    ),
-                )
-            own.tasks.spawn(partial(self._take_over, own))
-            if not self.member_settings.seeds:
-                own.quorum_check.restarts_voter = True
+            self._start_observer(own)
+
+    def _start_observer(self, own: Kernel) -> None:
+        """Prepare a worker that doesn't hold the directory, but may take it over later."""
+        own.readiness.member = None
+        if self.member_settings.data_dir is not None:
+            own.shutdown.write_file = self._siblings.write_file
+        if not self.member_settings.seeds:
+            own.quorum_check.restarts_voter = True
+
+        bind, _ = port_ranges(self.member_settings)
+        has_single_port = bind.first != 0 and bind.first == bind.last
+        if has_single_port and not is_loopback(str(own.local.address)):
+            log_event(
+                own.telemetry.emit,
+                "warning",
+                "node.worker_port_missing",
+                bind=str(bind),
+                advice=(
+                    "this worker listens on a random port, which a firewall or port mapping won't "
+                    "let through; set `bind` to a range (HOST:FIRST-LAST) with a port for each "
+                    "worker"
+                ),
+            )
+        own.tasks.spawn(partial(self._take_over, own))
 
     async def _other_workers(self) -> list[NodeId]:
         live, _ = await self._siblings.read()
@@ -137,7 +143,8 @@ class DirectorySharing:
         This task keeps running while `own` shuts down, because that node's handlers and data
         handover depend on the Raft log.
         """
-        clock, reported = own.runtime.clock, ""
+        clock = own.runtime.clock
+        last_problem = ""
         while True:
             while not self._siblings.is_directory_free():
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
@@ -154,14 +161,14 @@ class DirectorySharing:
                 is_fatal = not own.readiness.is_ready and not is_disk_failing
                 if is_fatal or isinstance(error, ShutdownError):
                     raise
-                if str(error) != reported:
-                    reported = str(error)
+                if str(error) != last_problem:
+                    last_problem = str(error)
                     log_event(
                         own.telemetry.emit,
                         "error",
                         "node.takeover_failed",
                         directory=str(self._siblings.directory),
-                        reason=reported,
+                        reason=last_problem,
                     )
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
 
@@ -171,6 +178,8 @@ class DirectorySharing:
             live, ended = await self._read_or_fail(own)
         except FileNotFoundError:
             return True
+        # A departure from before this process started doesn't count, because someone has since
+        # started the application again.
         departures = [each for each in (*live, *ended.values()) if each and each.has_left]
         if any(each.pid in self._contemporaries for each in departures):
             own.shutdown.leave_confirmed.set()
@@ -187,13 +196,15 @@ class DirectorySharing:
         """
         with suppress(FileNotFoundError):
             live, ended = await self._siblings.read()
-            if self._siblings.others(live) != live:
+            is_registered = self._siblings.others(live) != live
+            if is_registered:
                 return live, ended
         reason = f"{self._siblings.directory} was deleted or moved while it was in use"
         node.readiness.fail(reason)
         raise FileNotFoundError(reason)
 
     async def _hold_directory(self, own: Kernel) -> None:
+        """Lock the directory and run its member, unless another worker is faster."""
         try:
             disk = await self._siblings.acquire_directory()
         except StorageError as error:
@@ -205,6 +216,7 @@ class DirectorySharing:
             return bool(own.members.adverts.own.stage)
 
         try:
+            # This process already owns keys through its own node.
             settings = self.member_settings.replace(ring={"participate": False})
             await self._run_member(settings, disk, is_exiting, partial(self._connect_member, own))
         finally:
@@ -249,24 +261,16 @@ class DirectorySharing:
         clock = node.runtime.clock
         is_member = not node.settings.raft.observer
         changed = trio.Event()
-        node.members.on_change(lambda: changed.set())
-        known: list[Address] = []
+        node.members.on_change(lambda: changed.set())  # Each round replaces the event.
+        seeds: list[Address] = []
         while True:
             changed = trio.Event()
+            # A worker that starts later causes a change by joining, so a lone one needn't poll.
+            delay = inf
             try:
                 live, ended = await self._read_or_fail(node)
-                self._contemporaries.update(sibling.pid for sibling in live)
-                # A worker that has exited still matters for as long as it owns keys.
-                owners = {owner.node_id for owner in node.ring.current()[0].holdings}
-                node.shutdown.siblings &= owners
-                node.shutdown.siblings |= {sibling.node_id for sibling in live}
-                found = [address for sibling in live for address in sibling.addresses]
-                node.members.update_seeds(
-                    [a for a in found if a not in known], [a for a in known if a not in found]
-                )
-                known = found
-                # A worker that starts later causes a change by joining, so a lone one needn't poll.
-                delay = inf
+                self._record_siblings(node, live)
+                seeds = _replace_seeds(node, seeds, live)
                 if is_member and (ended or len(live) > 1):
                     delay = EXIT_POLL_INTERVAL
                     await self._clean_up(node, ended)
@@ -276,16 +280,28 @@ class DirectorySharing:
             with clock.timeout_at(clock.now() + delay):
                 await changed.wait()
 
+    def _record_siblings(self, node: Kernel, live: Sequence[WorkerRegistration]) -> None:
+        self._contemporaries.update(sibling.pid for sibling in live)
+        # A worker that has exited still matters for as long as it owns keys.
+        ring, _ = node.ring.current()
+        node.shutdown.siblings &= {owner.node_id for owner in ring.holdings}
+        node.shutdown.siblings |= {sibling.node_id for sibling in live}
+
     async def _clean_up(
         self, member: Kernel, ended: Mapping[Path, WorkerRegistration | None]
     ) -> None:
         """Close exited workers' sessions, and remove the registrations that need nothing more."""
-        exited = [each for each in ended.values() if each and not each.may_still_run]
-        unclosed = {boot for each in exited for boot in each.boots}
+        unclosed: set[BootId] = set()
+        for sibling in ended.values():
+            # Closing the sessions of code that still runs would give its locks a second owner.
+            if sibling is not None and not sibling.may_still_run:
+                unclosed.update(sibling.boots)
         if unclosed:
             with suppress(MicroosError):  # The next round tries again.
                 await member.log.close_sessions(unclosed, timeout=CLOSE_TIMEOUT)
                 unclosed = set()
+
+        # A registration is the only record of what remains to be done, so it is removed last.
         for path, sibling in ended.items():
             if sibling is not None:
                 if sibling.is_observer and not await _retire(member, sibling.node_id):
@@ -317,27 +333,45 @@ class DirectorySharing:
         workers can therefore stop at once, for example when gunicorn receives SIGHUP or when evenly
         loaded workers reach their request limit together.
         """
-        siblings, clock = self._siblings, own.runtime.clock
-        if siblings.parent is None or own.settings.client or not own.settings.ring.participate:
+        siblings = self._siblings
+        clock = own.runtime.clock
+        owns_keys = own.settings.ring.participate and not own.settings.client
+        if siblings.parent is None or not owns_keys:
             return
+
         started_at = clock.now()
+        timeout = max(own.settings.shutdown.stall_timeout, REPLACEMENT_STARTUP)
         # The application server only spawns a replacement after a worker has exited, so the last
         # remaining worker must not wait for one.
-        is_replaced = len(self._contemporaries) > 1 and siblings.is_being_recycled()
-        with suppress(OSError):
+        will_be_replaced = len(self._contemporaries) > 1 and siblings.is_being_recycled()
+        with suppress(OSError):  # Without the registrations, there is nobody to wait for.
             while own.readiness.is_ready and not own.readiness.failed.is_set():
                 waited = clock.now() - started_at
-                if waited >= max(own.settings.shutdown.stall_timeout, REPLACEMENT_STARTUP):
+                if waited >= timeout:
                     return
-                able = [
-                    v.node_id
-                    for v in own.members.adverts.views()
-                    if v.state == "alive" and v.participate
-                ]
-                is_expected = is_replaced and waited < REPLACEMENT_STARTUP
-                if await siblings.try_to_stop(able, expects_replacement=is_expected):
+                is_expected = will_be_replaced and waited < REPLACEMENT_STARTUP
+                if await siblings.try_to_stop(
+                    _key_recipients(own), expects_replacement=is_expected
+                ):
                     return
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
+
+
+def _key_recipients(node: Kernel) -> list[NodeId]:
+    """Return the nodes that are able to take over keys."""
+    views = node.members.adverts.views()
+    return [view.node_id for view in views if view.state == "alive" and view.participate]
+
+
+def _replace_seeds(
+    node: Kernel, old: Sequence[Address], live: Sequence[WorkerRegistration]
+) -> list[Address]:
+    """Make the live workers' addresses seeds of `node` in place of `old`, and return them."""
+    new = [address for sibling in live for address in sibling.addresses]
+    added = [address for address in new if address not in old]
+    removed = [address for address in old if address not in new]
+    node.members.update_seeds(added, removed)
+    return new
 
 
 async def _pass_on_failure(member: Kernel, own: Kernel) -> None:
@@ -354,18 +388,20 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
     """
     if not member.readiness.is_ready or member.ring.is_restoring:
         return False
-    state = next((each.state for each in member.members.all() if each.node_id == node_id), None)
+    states = {each.node_id: each.state for each in member.members.all()}
+    state = states.get(node_id)
     if state is MemberState.ALIVE:
         # Either gossip hasn't detected the exit yet, or the data directory was copied.
         return False
     if state in (MemberState.SUSPECT, MemberState.DEAD):
-        member.members.forget(node_id)
+        member.members.forget(node_id)  # Announce that it has left, and check again next time.
         return False
-    ring = member.ring.current()[1]
+
+    _, ring_state = member.ring.current()
     owners = tuple(
-        each
-        for each in ring.owners()
-        if each.node_id == node_id and each not in ring.decommissioned
+        owner
+        for owner in ring_state.owners()
+        if owner.node_id == node_id and owner not in ring_state.decommissioned
     )
     # After a full cluster restart, the worker is no longer in the gossip member table.
     if owners and state is None:

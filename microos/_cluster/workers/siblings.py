@@ -77,7 +77,9 @@ class _UninheritedFile:
         return False
 
     def close(self) -> None:
-        number, self.number = self.number, -1
+        # Forget the number first, so that a fork can't close it again after it has been reused.
+        number = self.number
+        self.number = -1
         if number >= 0:
             os.close(number)
 
@@ -111,11 +113,11 @@ class SiblingRegistry(WorkerRegistry):
         """
         parent = parent_server()
         own = WorkerRegistration(
-            os.getpid(),
-            platform.network_id(),
-            settings.cluster,
-            _digests(settings),
-            tuple(sorted(services)),
+            pid=os.getpid(),
+            network=platform.network_id(),
+            cluster=settings.cluster,
+            secrets=_digests(settings),
+            services=tuple(sorted(services)),
         )
         if settings.data_dir is not None:
             siblings = cls(settings.data_dir.absolute(), own, parent)
@@ -126,18 +128,13 @@ class SiblingRegistry(WorkerRegistry):
                 # disk. If the directory is unusable for another reason, `acquire` raises a
                 # descriptive error.
                 return None, await SystemDisk.acquire(settings.data_dir)
+
         # If seeds are configured, workers only need to coordinate when they share fixed ports.
-        if parent is None or (settings.seeds and not port_ranges(settings)[0].first):
+        bind, _ = port_ranges(settings)
+        if parent is None or (settings.seeds and not bind.first):
             return None, None
         try:
-            directory = await _in_thread(lambda: _temporary_directory(parent, own, settings))
-            siblings = cls(directory, own, parent)
-            siblings._is_temporary = True
-            try:
-                return siblings, await siblings._enter()
-            except BaseException:
-                del _claims[directory]
-                raise
+            return await cls._enter_temporary(parent, own, settings)
         except OSError as error:
             raise StorageError(
                 f"the workers of process {parent} can't share a temporary directory: {error}; "
@@ -145,7 +142,21 @@ class SiblingRegistry(WorkerRegistry):
                 reason="failed",
             ) from error
 
+    @classmethod
+    async def _enter_temporary(
+        cls, parent: int, own: WorkerRegistration, settings: Settings
+    ) -> tuple["SiblingRegistry", SystemDisk | None]:
+        directory = await _in_thread(lambda: _temporary_directory(parent, own, settings))
+        siblings = cls(directory, own, parent)
+        siblings._is_temporary = True
+        try:
+            return siblings, await siblings._enter()
+        except BaseException:
+            del _claims[directory]  # Nobody will call `close`, which normally does this.
+            raise
+
     async def _enter(self) -> SystemDisk | None:
+        """Register this process, and return the directory's disk unless a sibling has locked it."""
         # No process can register while we hold the folder lock, so a locked data directory without
         # a live registration must belong to a daemon rather than to a worker that is starting up.
         disk = None
@@ -155,13 +166,10 @@ class SiblingRegistry(WorkerRegistry):
                 live, _ = await _in_thread(self._read)
                 for other in live:
                     self._check(other)
-                try:
-                    disk = await SystemDisk.acquire(self.directory)
-                except StorageError as error:
-                    if error.reason != "locked" or not live:
-                        raise
+                disk = await self._acquire_unless_shared(has_siblings=bool(live))
                 await _in_thread(self._register)
                 if disk is not None and live and not await _in_thread(self._sync):
+                    # This worker would take over from a sibling, but the disk is failing.
                     # Failing to open would make the server stop its other workers too. As an
                     # observer, this one keeps trying to take the directory over.
                     await disk.close()
@@ -174,6 +182,14 @@ class SiblingRegistry(WorkerRegistry):
             finally:
                 folder.close()
         return disk
+
+    async def _acquire_unless_shared(self, *, has_siblings: bool) -> SystemDisk | None:
+        try:
+            return await SystemDisk.acquire(self.directory)
+        except StorageError as error:
+            if error.reason == "locked" and has_siblings:
+                return None
+            raise
 
     def _check(self, other: WorkerRegistration) -> None:
         if reason := self._own.conflict(other):
@@ -215,12 +231,15 @@ class SiblingRegistry(WorkerRegistry):
         def close() -> None:
             with suppress(OSError), self._locked():
                 self._unlock()
-                # Otherwise, the directory's member has to clean up after this worker's node.
+                # If a node was opened, the registration stays behind, so that the directory's
+                # member cleans up after it.
                 if not self._own.node_id:
                     self._path.unlink()
-                if self._is_temporary and not self._read()[0]:
-                    _remove_directory(self.directory)
-            self._unlock()
+                if self._is_temporary:
+                    live, _ = self._read()
+                    if not live:
+                        _remove_directory(self.directory)
+            self._unlock()  # In case the folder couldn't be locked.
 
         await _in_thread(close)
         _claims.pop(self.directory, None)
@@ -237,6 +256,7 @@ class SiblingRegistry(WorkerRegistry):
     # The methods below block, so they run in a worker thread.
 
     def _lock_folder(self, *, create: bool = True) -> _UninheritedFile:
+        """Wait for the lock on the registrations' folder. Closing the result releases it."""
         while True:
             try:
                 if create:
@@ -245,7 +265,7 @@ class SiblingRegistry(WorkerRegistry):
                 folder = _UninheritedFile(self._folder)
             except FileNotFoundError:
                 if create and self._is_temporary:
-                    continue
+                    continue  # The last worker to exit has just removed the directory.
                 raise
             try:
                 fcntl.flock(folder.number, fcntl.LOCK_EX)
@@ -298,15 +318,15 @@ class SiblingRegistry(WorkerRegistry):
         ended: dict[Path, WorkerRegistration | None] = {}
         for path in sorted(self._folder.iterdir()):
             try:
-                found = msgspec.json.decode(path.read_bytes(), type=WorkerRegistration)
+                registration = msgspec.json.decode(path.read_bytes(), type=WorkerRegistration)
             except msgspec.DecodeError:
                 ended[path] = None
                 continue
             with closing(_UninheritedFile(path)) as file:
                 if file.is_locked():
-                    live.append(found)
+                    live.append(registration)
                 else:
-                    ended[path] = _with_proof(found, file)
+                    ended[path] = _with_proof(registration, file)
         return live, ended
 
     def _remove(self, path: Path) -> None:
@@ -314,12 +334,14 @@ class SiblingRegistry(WorkerRegistry):
 
     def _starting_workers(self) -> set[int]:
         now = platform.process_clock()
-        return {
-            each.pid
-            for each in self._siblings()
-            if (each.pid, each.started_at) not in self._earlier and not each.is_zombie
-            if now - each.started_at - each.runnable_seconds < REPLACEMENT_STARTUP
-        }
+        starting = set()
+        for process in self._siblings():
+            if process.is_zombie or (process.pid, process.started_at) in self._earlier:
+                continue
+            idle_seconds = now - process.started_at - process.runnable_seconds
+            if idle_seconds < REPLACEMENT_STARTUP:
+                starting.add(process.pid)
+        return starting
 
     def _siblings(self) -> list[platform.ProcessInfo]:
         return [] if self.parent is None else platform.child_processes(self.parent)
@@ -360,13 +382,13 @@ def _is_locked(path: Path) -> bool:
 
 def live_workers(directory: Path) -> list[WorkerRegistration]:
     """Return the registrations of the processes that are using a directory, without joining it."""
-    found = []
+    live = []
     with suppress(OSError), closing(_UninheritedFile(directory / WORKERS_DIRECTORY)) as folder:
         fcntl.flock(folder.number, fcntl.LOCK_SH)  # Nobody is halfway through a write.
         for path in filter(_is_locked, (directory / WORKERS_DIRECTORY).iterdir()):
             with suppress(msgspec.DecodeError):
-                found.append(msgspec.json.decode(path.read_bytes(), type=WorkerRegistration))
-    return found
+                live.append(msgspec.json.decode(path.read_bytes(), type=WorkerRegistration))
+    return live
 
 
 def _digests(settings: Settings) -> tuple[str, ...]:
@@ -384,19 +406,28 @@ def parent_server() -> int | None:
     if any(runner in sys.modules for runner in TEST_RUNNERS):
         return None
     multiprocessing = sys.modules.get("multiprocessing")
-    if multiprocessing is not None and (process := multiprocessing.parent_process()) is not None:
-        return int(process.pid)
+    spawner = None if multiprocessing is None else multiprocessing.parent_process()
+    if spawner is not None:
+        return int(spawner.pid)
+
     own = platform.process_info(os.getpid())
     if own is None or not own.is_forked:
         return None
     # A daemonized process is also forked, but is reparented to init, so check that the parent is
-    # running the same executable. No single heuristic is reliable: dropping privileges hides the
-    # parent's stack address, and setting a process title changes the command line.
-    parent = platform.process_info(own.parent_pid)
-    is_same_executable = parent is not None and (
-        parent.command_line == own.command_line or parent.stack_address == own.stack_address != ""
-    )
-    return own.parent_pid if is_same_executable or "gunicorn.arbiter" in sys.modules else None
+    # running the same executable.
+    if _shares_executable_with_parent(own) or "gunicorn.arbiter" in sys.modules:
+        return own.parent_pid
+    return None
+
+
+def _shares_executable_with_parent(process: platform.ProcessInfo) -> bool:
+    parent = platform.process_info(process.parent_pid)
+    if parent is None:
+        return False
+    # No single heuristic is reliable: dropping privileges hides the parent's stack address, and
+    # setting a process title changes the command line.
+    has_same_stack = process.stack_address != "" and parent.stack_address == process.stack_address
+    return has_same_stack or parent.command_line == process.command_line
 
 
 def _start_time(pid: int) -> str:
@@ -408,12 +439,8 @@ def _start_time(pid: int) -> str:
 def _temporary_directory(parent: int, own: WorkerRegistration, settings: Settings) -> Path:
     """Return the temporary directory for `parent`'s workers, and clean up orphaned directories."""
     root = private_directory()
-    for stale in root.glob("workers-*"):
-        with suppress(OSError, ValueError):
-            _, pid, started_at, _ = stale.name.split("-", 3)
-            is_orphan = _start_time(int(pid)) != started_at
-            if is_orphan and not any(map(_is_locked, stale.glob(f"{WORKERS_DIRECTORY}/*"))):
-                _remove_directory(stale)
+    _remove_orphans(root)
+    # Processes only share a directory if they run the same application in the same way.
     identity = (
         (own.network, own.cluster, own.secrets, own.services),
         (settings.name, settings.bind, settings.seeds),
@@ -430,6 +457,18 @@ def _temporary_directory(parent: int, own: WorkerRegistration, settings: Setting
     raise AssertionError("unreachable")
 
 
+def _remove_orphans(root: Path) -> None:
+    """Remove the temporary directories whose server and workers have all exited."""
+    for directory in root.glob("workers-*"):
+        with suppress(OSError, ValueError):
+            _, server_pid, started_at, _ = directory.name.split("-", 3)
+            if _start_time(int(server_pid)) == started_at:
+                continue
+            registrations = directory.glob(f"{WORKERS_DIRECTORY}/*")
+            if not any(map(_is_locked, registrations)):
+                _remove_directory(directory)
+
+
 _claims: dict[Path, WorkerRegistration] = {}
 """The temporary directories that the nodes of this process use."""
 
@@ -438,6 +477,7 @@ os.register_at_fork(after_in_child=_claims.clear)
 
 def _remove_directory(directory: Path) -> None:
     """Remove a directory, renaming it first so that no worker sees it partially deleted."""
+    # The new name is that of an orphan, so another worker finishes the job if this one is killed.
     removed = directory.with_name(f"workers-0-1-{os.urandom(8).hex()}")
     directory.rename(removed)
     shutil.rmtree(removed, ignore_errors=True)
