@@ -15,7 +15,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext, suppress
 from functools import partial
 from importlib import import_module
@@ -49,7 +49,7 @@ from microos._telemetry import sentry
 from microos._telemetry.log_record import describe_error, safe_excerpt
 from microos.log._forwarding import forward_logs, pack_exception
 from microos.service._service import Service, unannounced_service
-from microos.task._attempt import LocalAttempt
+from microos.task._attempt import AttemptEnd, LocalAttempt
 from microos.task._child_messages import (
     LENGTH,
     ChildApplication,
@@ -77,7 +77,7 @@ def main() -> None:
     parent = _Parent(channel)
     setup = parent.receive()
     if setup is None:
-        return
+        return  # The parent has closed the socket without a word.
     if setup.registration is not None:
         _hold_until_exit(setup.registration)
     try:
@@ -147,13 +147,20 @@ class _Parent:
     def receive(self) -> Any:
         """Return the next message, or None if the parent has no more."""
         header = self._read(LENGTH.size)
-        data = header and self._read(LENGTH.unpack(header)[0])
+        if not header:
+            return None
+        (length,) = LENGTH.unpack(header)
+        data = self._read(length)
         return pickle.loads(data) if data else None
 
     def _read(self, size: int) -> bytes:
+        """Return exactly `size` bytes, or none at all if the socket closes first."""
         data = bytearray()
         with suppress(OSError):
-            while len(data) < size and (chunk := self.socket.recv(size - len(data))):
+            while len(data) < size:
+                chunk = self.socket.recv(size - len(data))
+                if not chunk:
+                    break
                 data += chunk
         return bytes(data) if len(data) == size else b""
 
@@ -180,6 +187,8 @@ class _TaskProcess:
         if self._setup.test_run is not None:
             join_test_run(self._setup.test_run)
         application = self._setup.application
+        # This must precede the imports. A lazy node that they use would otherwise open as a full
+        # instance of the service, with child processes of its own.
         for service in application.services:
             lazy_substitutes[service.name] = self._node_for_lazy
         with self._cleanup:
@@ -189,26 +198,13 @@ class _TaskProcess:
             middleware = pickle.loads(application.middleware)
             forward_logs(lambda data: self._parent.send(ChildLog(data)), self._setup.log_levels)
             serve = partial(self._serve, self._opener(services, middleware))
-            if application.front_end == "asyncio":
-                # Only this front end needs asyncio.
-                from microos._execution.portal.event_loop import run_beside_asyncio
-
-                run_beside_asyncio(serve)
-            elif application.front_end == "background":
-                from microos._execution.portal import background_loop
-
-                with background_loop.loop_in_thread() as loop:
-                    front_end = background_loop.BackgroundFrontEnd
-                    trio.run(serve, lambda portal, threads: front_end(portal, loop, threads))
-            elif application.front_end == "trio":
-                trio.run(serve, same_loop_adapter)
-            else:
-                trio.run(serve, lambda portal, threads: threads)
+            _run_with_front_end(application.front_end, serve)
 
     def _opener(
         self, services: list[Service], middleware: list[Any]
     ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
         setup = self._setup
+        # An untrusted parent shares its credential, which the node reads from a disk in memory.
         disk: Disk = MemoryDisk().attach()
         if setup.credential is not None:
             trio.run(write_small, disk, FILE, setup.credential)
@@ -217,8 +213,8 @@ class _TaskProcess:
             setup.settings.seeds,
             setup.settings,
             middleware,
-            None,
-            True,
+            observe=None,
+            client=True,
             member_dir=setup.credential_dir,
             key_store=None if setup.credential is None else lambda: nullcontext(disk),
         )
@@ -230,28 +226,35 @@ class _TaskProcess:
             return front_ends_of(node).node_for_threads
         # The application is still being imported, so the node for its tasks can't exist yet.
         if self._early_client is None:
-            known = self._setup.application.services
-            services = [unannounced_service(each.name, each.version, (), ()) for each in known]
-            manager = self._opener(services, [])(lambda portal, threads: threads)
-
-            def for_threads(node: Node) -> Any:
-                self._early_boots.append(features_of(node).kernel.local.boot)
-                return front_ends_of(node).node_for_threads
-
-            block = ThreadBlock(
-                lambda entered, done: NodeThread(manager, entered, done), for_threads
-            )
-            self._early_client = self._cleanup.enter_context(block)
-            # It stays open for the handles that the application has kept, and would otherwise make
-            # `current_node()` ambiguous in the threads that tasks start.
-            unregister_node(front_ends_of(self._early_client).node_for_application)
+            self._open_early_client()
         return self._early_client
+
+    def _open_early_client(self) -> None:
+        """Open a node that has the names of the services, but none of their tasks or hooks."""
+        services = [
+            unannounced_service(service.name, service.version, tasks=(), resources=())
+            for service in self._setup.application.services
+        ]
+        open_node = self._opener(services, middleware=[])
+        manager = open_node(lambda portal, threads: threads)
+
+        def for_threads(node: Node) -> Any:
+            # The parent needs the boot ID to free this node's locks if the process dies.
+            self._early_boots.append(features_of(node).kernel.local.boot)
+            return front_ends_of(node).node_for_threads
+
+        block = ThreadBlock(lambda entered, done: NodeThread(manager, entered, done), for_threads)
+        self._early_client = self._cleanup.enter_context(block)
+        # It stays open for the handles that the application has kept, and would otherwise make
+        # `current_node()` ambiguous in the threads that tasks start.
+        unregister_node(front_ends_of(self._early_client).node_for_application)
 
     async def _serve(
         self,
         open_node: Callable[[AdapterFactory], AbstractAsyncContextManager[Node]],
         make_adapter: AdapterFactory,
     ) -> None:
+        """Open the node, and run the parent's assignments until it closes the socket."""
         parent = self._parent
         async with open_node(make_adapter) as node:
             self._node = node
@@ -259,23 +262,47 @@ class _TaskProcess:
             functions = {each.endpoint.name: each for each in features_of(node).host.tasks()}
             parent.send(ChildReady(node.id, (kernel.local.boot, *self._early_boots)))
             while True:
+                # `receive` blocks, which would stall the node for as long as this child is idle.
                 await trio.lowlevel.wait_readable(parent.socket)
                 assignment = parent.receive()
                 if assignment is None:
                     return
                 function = functions[assignment.name]
                 attempt = LocalAttempt(kernel, function, assignment, parent, is_in_child=True)
-                end = await attempt.run()
-                exception = b"" if end.exception is None else pack_exception(end.exception)
-                _flush_output()
-                if end.is_reported:
-                    # The next attempt may get this process killed, along with Sentry's queue.
-                    parent.send(ChildFlushing())
-                    await trio.to_thread.run_sync(sentry.flush)
-                memory = platform.resident_memory()
-                parent.send(
-                    ChildFinished(end.outcome, exception, end.retry_delay, end.is_reported, memory)
-                )
+                await self._report(await attempt.run())
+
+    async def _report(self, end: AttemptEnd) -> None:
+        """Tell the parent how an attempt ended, once nothing of it is left in a buffer."""
+        exception = b"" if end.exception is None else pack_exception(end.exception)
+        _flush_output()
+        if end.is_reported:
+            # The next attempt may get this process killed, along with Sentry's queue.
+            self._parent.send(ChildFlushing())
+            await trio.to_thread.run_sync(sentry.flush)
+        memory = platform.resident_memory()
+        self._parent.send(
+            ChildFinished(end.outcome, exception, end.retry_delay, end.is_reported, memory)
+        )
+
+
+def _run_with_front_end(
+    front_end: str, serve: Callable[[AdapterFactory], Coroutine[Any, Any, None]]
+) -> None:
+    """Run `serve` with the parent's kind of front end, which its middleware and hooks expect."""
+    # Only the first two need asyncio, so the others don't import it.
+    if front_end == "asyncio":
+        from microos._execution.portal.event_loop import run_beside_asyncio
+
+        run_beside_asyncio(serve)
+    elif front_end == "background":
+        from microos._execution.portal.background_loop import BackgroundFrontEnd, loop_in_thread
+
+        with loop_in_thread() as loop:
+            trio.run(serve, lambda portal, threads: BackgroundFrontEnd(portal, loop, threads))
+    elif front_end == "trio":
+        trio.run(serve, same_loop_adapter)
+    else:
+        trio.run(serve, lambda portal, threads: threads)
 
 
 def _close_lazy_nodes() -> None:
@@ -298,21 +325,18 @@ def _import_services(application: ChildApplication) -> list[Service]:
         if project := sys.modules.get("microos.integrations.django._project"):
             project.import_project()
     spawn.prepare(application.preparation)
-    return [
-        unannounced_service(
-            service.name,
-            service.version,
-            [getattr(_load(path), DECLARATION) for path in service.tasks],
-            [_load(path) for path in service.lifespans],
-        )
-        for service in application.services
-    ]
+    services: list[Service] = []
+    for service in application.services:
+        tasks = [getattr(_load(path), DECLARATION) for path in service.tasks]
+        resources = [_load(path) for path in service.lifespans]
+        services.append(unannounced_service(service.name, service.version, tasks, resources))
+    return services
 
 
 def _load(path: ImportPath) -> Any:
     if path.module not in MAIN_MODULES:
         import_module(path.module)
-    found = resolve(path)
-    if found is None:
+    target = resolve(path)
+    if target is None:
         raise ImportError(f"module {path.module!r} has no attribute {path.qualified_name!r}")
-    return found
+    return target

@@ -148,11 +148,13 @@ def current_node() -> Any:
 
 def __getattr__(name: str) -> Any:
     """Resolve classes such as `Bucket`, which this module's stub declares with blocking methods."""
-    for module in PUBLIC_MODULES if name[0].isupper() else ():
-        package = import_module(f"microos.{module}")
-        found = getattr(package, name) if name in package.__all__ else None
-        if isinstance(found, type) and issubclass(found, Handle):
-            return found
+    # Only a class is worth importing the packages for, and not a name such as `__path__`.
+    if name[0].isupper():
+        for module in PUBLIC_MODULES:
+            package = import_module(f"microos.{module}")
+            exported = getattr(package, name) if name in package.__all__ else None
+            if isinstance(exported, type) and issubclass(exported, Handle):
+                return exported
     raise AttributeError(f"module 'microos.blocking' has no attribute {name!r}")
 
 
@@ -198,64 +200,81 @@ class LazyNode:
         return getattr(self._opened(), name)
 
     def __dir__(self) -> list[str]:
-        return ["close", *(n for n in (*Node.__annotations__, *dir(Node)) if n[0] != "_")]
+        names = (*Node.__annotations__, *dir(Node))
+        return ["close", *(name for name in names if not name.startswith("_"))]
 
     def _opened(self) -> Any:
         """Return the node, opening it first if necessary."""
-        if lazy_substitutes:
+        if lazy_substitutes:  # This is a child process that runs tasks, and has a node for them.
             for service in self._services:
                 if service.name in lazy_substitutes:
                     return lazy_substitutes[service.name]()
-        hosting = handle_of(hosting_node.get()) if self._node is None else None
-        hosted = () if hosting is None else features_of(hosting).host.services
-        if self._services and self._services[0] in hosted:
-            # The node's own code is running while it opens or closes.
-            return front_ends_of(hosting).node_for_threads
-        known = self._failure
+        # The node's own code, such as a lifespan hook, may run while it opens or closes. It must
+        # not wait for the lock, whose holder may in turn be waiting for that code.
+        if self._node is None and self._is_used_by_own_code():
+            return front_ends_of(handle_of(hosting_node.get())).node_for_threads
+
+        earlier_failure = self._failure
         with self._lock:
-            if self._failure is not None and self._failure is not known:
+            if self._failure is not None and self._failure is not earlier_failure:
                 raise self._failure  # Another thread failed to open the node while we were waiting.
             if self._node is not None and front_ends_of(self._node).portal.has_ended:
-                block, self._block, self._node = self._block, None, None
-                assert block is not None
-                block.__exit__(None, None, None)  # Re-raises the exception that stopped the node.
-            if self._node is None and self._closing is not None:
-                return self._closing  # The threads of its last tasks mustn't open a second node.
+                # This re-raises the exception that stopped the node.
+                self._detach().__exit__(None, None, None)
             if self._node is None:
-                try:
-                    block = self._open_now()
-                    self._node = self._latest = block.__enter__()
-                except Exception as error:
-                    self._failure = error
-                    raise
-                self._block, self._failure = block, None
-                supervise(self._node, partial(self._replace, self._node))
+                if self._closing is not None:
+                    return self._closing  # The threads of its last tasks mustn't open another.
+                self._open()
             return self._node  # Read this while holding the lock, because `close` resets it.
+
+    def _is_used_by_own_code(self) -> bool:
+        """Return whether the running code belongs to a node that hosts this proxy's services."""
+        hosting = handle_of(hosting_node.get())
+        if hosting is None or not self._services:
+            return False
+        return self._services[0] in features_of(hosting).host.services
+
+    def _open(self) -> None:
+        """Open the node, and have it replaced if it fails. The caller must hold the lock."""
+        try:
+            block = self._open_now()
+            self._node = block.__enter__()
+        except Exception as error:
+            self._failure = error
+            raise
+        self._latest = self._node
+        self._block = block
+        self._failure = None
+        supervise(self._node, partial(self._replace, self._node))
+
+    def _detach(self) -> ThreadBlock:
+        """Forget the open node, and return the block to exit. The caller must hold the lock."""
+        block = self._block
+        assert block is not None
+        self._block = None
+        self._node = None
+        return block
 
     def _replace(self, failed: Any) -> None:
         """Reopen a failed node without waiting for its next use, because it may run tasks."""
         with self._lock:
-            block = self._block
-            if block is None or self._node is not failed:
-                return
-            self._block = None
-            self._node = None
+            if self._block is None or self._node is not failed:
+                return  # Another thread has closed or replaced it in the meantime.
+            block = self._detach()
             with _logging_errors():
                 block.__exit__(None, None, None)
-        with (
-            _logging_errors()
-        ):  # The next use, such as a request to a health endpoint, tries again.
+        # If this fails, the next use, such as a request to a health endpoint, tries again.
+        with _logging_errors():
             self._opened()
 
     def close(self) -> None:
         """Stop this process's node if it is open. Using the proxy again reopens the node."""
         with self._lock:
-            block = self._block
-            if block is None:
+            if self._block is None:
                 return
             self._closing = self._node
-            self._block = None
-            self._node = None
+            block = self._detach()
+        # The shutdown waits for running tasks, whose threads need the lock if they use this proxy.
         try:
             block.__exit__(None, None, None)
         finally:

@@ -82,10 +82,10 @@ class MicroosError(Exception):
         # without calling the base class.
         error = super().__new__(cls, *args)
         creator = sys._getframe(1).f_globals.get("__name__", "")
-        # See `origin_of`. The underscore keeps it apart from the attributes of subclasses.
-        vars(error).update(
-            facts={}, _origin="microos" if creator.startswith("microos.") else "application"
-        )
+        origin = "microos" if creator.startswith("microos.") else "application"
+        # A subclass may be a frozen dataclass, which would reject an ordinary assignment. The
+        # underscore keeps `_origin` (see `origin_of`) apart from the attributes of subclasses.
+        vars(error).update(facts={}, _origin=origin)
         return error
 
     def __init__(self, message: str = "", *, reason: str | None = None, **facts: object) -> None:
@@ -455,7 +455,8 @@ def root_cause(error: MicroosError) -> MicroosError:
         error: Any microos error. It is returned unchanged unless it is a `RemoteError` that was
             caused by another microos error.
     """
-    return [*_causes(error)][-1]
+    *_, original = _causes(error)
+    return original
 
 
 def __dir__() -> list[str]:

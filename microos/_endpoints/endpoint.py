@@ -137,19 +137,25 @@ class TypedContract:
         Raises:
             TypeError: If more than one argument is an async iterator.
         """
-        for argument in (*arguments, *keywords.values()) if keywords else arguments:
-            if hasattr(argument, "__aiter__"):
+        # Most calls have no stream argument, so find that out before building any list.
+        values = (*arguments, *keywords.values()) if keywords else arguments
+        for value in values:
+            if hasattr(value, "__aiter__"):
                 break
         else:
-            return arguments, None  # Hot path: most calls have no stream argument.
-        streams = [a for a in arguments if hasattr(a, "__aiter__")]
+            return arguments, None
+
+        streams = [value for value in arguments if hasattr(value, "__aiter__")]
         if keywords:
-            streams += [keywords.pop(n) for n, a in [*keywords.items()] if hasattr(a, "__aiter__")]
+            for keyword, value in list(keywords.items()):
+                if hasattr(value, "__aiter__"):
+                    streams.append(keywords.pop(keyword))
         if len(streams) > 1:
             raise TypeError(
                 f"{self.name}: at most one stream argument is allowed, got {len(streams)}"
             )
-        return tuple(a for a in arguments if a is not streams[0]), streams[0]
+        (stream,) = streams
+        return tuple(value for value in arguments if value is not stream), stream
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
         """Encode the arguments as a request body, leaving type checks to the callee.
@@ -165,10 +171,11 @@ class TypedContract:
         """Like `encode`, but with keyword arguments and the `SentArguments.options`."""
         if not keywords and not options:
             return self.encode(arguments)
-        write, name = UNTYPED.encode_argument, self.name
+        write = UNTYPED.encode_argument
+        name = self.name
         positional = [msgspec.Raw(write(each, name)) for each in arguments]
         named = {keyword: msgspec.Raw(write(each, name)) for keyword, each in keywords.items()}
-        return encode(SentArguments("", positional, named, options))
+        return encode(SentArguments(positional=positional, keywords=named, options=options))
 
     def encode_item(self, item: Any) -> bytes:
         """Encode one item of the caller's stream. Raises the same errors as `encode`."""
@@ -235,11 +242,12 @@ class Endpoint(TypedContract):
         self.function: str = function or getattr(handler, "__name__", repr(handler))
         name = f"{service}.{self.function}"
         signature = types.signature(name, handler, needs_hints=not self.is_task)
-        self.schema = (
-            b""
-            if internal and is_internal(service)
-            else types.schema(name, signature, handler, idempotent=idempotent)
-        )
+        is_built_in = internal and is_internal(service)
+        if is_built_in:
+            schema = b""
+        else:
+            schema = types.schema(name, signature, handler, idempotent=idempotent)
+        self.schema = schema
         """The JSON Schema of the arguments and result, encoded deterministically. It is empty for
         built-in endpoints, which are never listed.
         """
@@ -251,49 +259,64 @@ class Endpoint(TypedContract):
             timeout=timeout,
         )
         self.handler = handler
-        self.keyword_only = tuple(p.name for p in signature.parameters if p.is_keyword_only)
-        """The names of the keyword-only parameters, including the stream parameter."""
-        self.invoke = _positionally(handler, self.keyword_only) if self.keyword_only else handler
-        """Calls the handler with what `arguments` returns, where keyword-only values come last."""
-        self.positions = {
-            each.name: math.inf if each.is_keyword_only else index
-            for index, each in enumerate(signature.parameters)
-            if not each.is_positional_only
-        }
         self.internal = internal
         self.limit = limit
         self.scope = scope
         self.public = public
-        streams = [i for i, parameter in enumerate(signature.parameters) if parameter.is_stream]
-        self.stream_index = streams[0] if streams else None
-        """The index of the parameter that receives the caller's stream, if there is one."""
-        self._stream = signature.parameters[streams[0]] if streams else None
-        self.takes = signature.parameters[streams[0]].kind if streams else None
-        """The item type of the stream parameter."""
-        self.parameters = tuple(p for p in signature.parameters if not p.is_stream)
-        """The handler's parameters, excluding the stream parameter."""
-        self._item_codec = codec_of(self.takes, name)
+        self._set_parameters(signature.parameters)
         self._set_arguments()
         self.rate_key = None if limit is None else key_function(name, limit.key, self.parameters)
         """Returns the rate limit's key for a call's `arguments`, if the key depends on them."""
 
+    def _set_parameters(self, declared: tuple[types.HandlerParameter, ...]) -> None:
+        """Work out how the handler is called, and set its stream parameter apart."""
+        self.keyword_only = tuple(each.name for each in declared if each.is_keyword_only)
+        """The names of the keyword-only parameters, including the stream parameter."""
+        self.invoke = self.handler
+        """Calls the handler with what `arguments` returns, where keyword-only values come last."""
+        if self.keyword_only:
+            self.invoke = _positionally(self.handler, self.keyword_only)
+        self.parameters = tuple(each for each in declared if not each.is_stream)
+        """The handler's parameters, excluding the stream parameter."""
+        self.stream_index: int | None = None
+        """The index of the parameter that receives the caller's stream, if there is one."""
+        self.takes: Any = None
+        """The item type of the stream parameter."""
+        self._stream: types.HandlerParameter | None = None
+
+        positions: dict[str, float] = {}
+        for index, parameter in enumerate(declared):
+            if parameter.is_keyword_only:
+                positions[parameter.name] = math.inf
+            elif not parameter.is_positional_only:
+                positions[parameter.name] = index
+            if parameter.is_stream:
+                self.stream_index = index
+                self.takes = parameter.kind
+                self._stream = parameter
+        self.positions = positions
+        self._item_codec = codec_of(self.takes, self.name)
+
     def _set_arguments(self) -> None:
-        self._positional = [p for p in self.parameters if not p.is_keyword_only]
-        self._indexes = {parameter.name: index for index, parameter in enumerate(self.parameters)}
+        """Compute from `parameters` whatever each call would otherwise have to."""
+        parameters = self.parameters
+        self._positional = [each for each in parameters if not each.is_keyword_only]
+        self._indexes = {parameter.name: index for index, parameter in enumerate(parameters)}
         self._names = ",".join(self._indexes)
-        self._codecs = [codec_of(parameter.kind, self.name) for parameter in self.parameters]
-        self._needs_defaults = bool(self.keyword_only) or any(p.field for p in self.parameters)
+        self._codecs = [codec_of(parameter.kind, self.name) for parameter in parameters]
+        self._needs_defaults = bool(self.keyword_only) or any(each.field for each in parameters)
         """Whether the handler can't be left to fill in its own defaults."""
+        self._prefixes = self._encode_prefixes()
+
+    def _encode_prefixes(self) -> dict[int, bytes]:
+        """Return how the `SentArguments` start, for each valid number of positional arguments."""
+        if any(each.required and each.is_keyword_only for each in self.parameters):
+            return {}  # No purely positional call is valid.
+        # An empty `Raw` encodes as nothing, so a prefix ends with the header of the array, and a
+        # call only has to append its encoded arguments.
+        nothing = msgspec.Raw(b"")
         counts = range(types.required_count(self._positional), len(self._positional) + 1)
-        needs_keywords = any(p.required and p.is_keyword_only for p in self.parameters)
-        empty = msgspec.Raw(b"")
-        self._prefixes = {
-            count: encode({"n": self._names, "p": [empty] * count})
-            for count in (() if needs_keywords else counts)
-        }
-        """The start of the encoded `SentArguments`, for each valid number of arguments in a purely
-        positional call.
-        """
+        return {count: encode({"n": self._names, "p": [nothing] * count}) for count in counts}
 
     @cached_property
     def _bind_at_caller(self) -> Callable[..., tuple[Any, ...]]:
@@ -319,11 +342,14 @@ class Endpoint(TypedContract):
         if index is None:
             return arguments, None
         assert self._stream is not None
-        name, stream = self._stream.name, None
-        if index < len(arguments) and not self._stream.is_keyword_only:
+        name = self._stream.name
+        stream = None
+        is_passed_by_position = index < len(arguments) and not self._stream.is_keyword_only
+        if is_passed_by_position:
             if keywords and name in keywords:
                 raise TypeError(f"{self.name}() got multiple values for argument {name!r}")
-            stream, arguments = arguments[index], (*arguments[:index], *arguments[index + 1 :])
+            stream = arguments[index]
+            arguments = (*arguments[:index], *arguments[index + 1 :])
         elif keywords and not self._stream.is_positional_only:
             stream = keywords.pop(name, None)
         if not isinstance(stream, AsyncIterable):
@@ -343,9 +369,10 @@ class Endpoint(TypedContract):
         count = len(arguments)
         if count not in self._prefixes:
             self._bind_at_caller(*arguments)  # Raises Python's own TypeError.
+        # The length of `parts` is the index of the current argument, also in the error handler.
         parts: list[bytes] = []
         try:
-            if count == 1:
+            if count == 1:  # A lone argument needs no list to be joined.
                 return self._prefixes[1] + self._codecs[0].encode_argument(arguments[0], self.name)
             for argument in arguments:
                 parts.append(self._codecs[len(parts)].encode_argument(argument, self.name))
@@ -360,9 +387,10 @@ class Endpoint(TypedContract):
         if not keywords:
             return self.encode(arguments)
         sent = SentArguments(self._names)
-        for index, value in enumerate(self._bind_at_caller(*arguments, **keywords)):
+        values = self._bind_at_caller(*arguments, **keywords)
+        for index, value in enumerate(values):
             if value is types.OMITTED:
-                continue
+                continue  # The callee applies its own default, which may be newer than ours.
             is_named = index >= len(arguments)
             try:
                 part = msgspec.Raw(self._codecs[index].encode_argument(value, self.name))
@@ -387,27 +415,27 @@ class Endpoint(TypedContract):
         Raises:
             RejectedError: With reason `bad_request`, if they disagree.
         """
-        mismatch = ""
-        if bool(flags & RETURNS_ITEMS) != self.yields:
+        expects_items = bool(flags & RETURNS_ITEMS)
+        sends_items = bool(flags & TAKES_ITEMS)
+        if self.yields and not expects_items:
             mismatch = (
                 "the endpoint returns a stream; declare it with microos.remote(..., yields=...) "
                 "and iterate over it with `async for`"
-                if self.yields
-                else (
-                    "the endpoint returns a single value, not a stream; declare it with returns=..."
-                )
             )
-        elif bool(flags & TAKES_ITEMS) != (self.stream_index is not None):
+        elif expects_items and not self.yields:
             mismatch = (
-                f"argument {self.stream_index + 1} must be an async iterator"
-                if self.stream_index is not None
-                else "the endpoint does not accept stream arguments (async iterators)"
+                "the endpoint returns a single value, not a stream; declare it with returns=..."
             )
-        if mismatch:
-            message = f"call to {self.name} was rejected: {mismatch}"
-            raise mark_as_request_error(
-                RejectedError(message, reason="bad_request", endpoint=self.name)
-            )
+        elif self.stream_index is not None and not sends_items:
+            mismatch = f"argument {self.stream_index + 1} must be an async iterator"
+        elif sends_items and self.stream_index is None:
+            mismatch = "the endpoint does not accept stream arguments (async iterators)"
+        else:
+            return
+        message = f"call to {self.name} was rejected: {mismatch}"
+        raise mark_as_request_error(
+            RejectedError(message, reason="bad_request", endpoint=self.name)
+        )
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
         """Decode a request body into the positional arguments for `invoke`.
@@ -418,57 +446,54 @@ class Endpoint(TypedContract):
             RejectedError: With reason `bad_request`, if validation fails. `facts["path"]` locates
                 the invalid value, as in `$[0].id` or, for a keyword argument, `$.order.id`.
         """
-        parts: Any
+        sent: Any
         try:
-            parts = _split_json_arguments(body) if is_json else _split_arguments(body)
+            sent = _split_json_arguments(body) if is_json else _split_arguments(body)
         except DECODE_ERRORS as error:
             failure = self._rejection("malformed arguments", InvalidValueError(str(error)))
             raise mark_as_request_error(failure) from None
-        if type(parts) is not list:
-            if parts.keywords or (
-                parts.names != self._names
-                and (parts.names or not self._indexes.keys().isdisjoint(parts.options))
-            ):
-                return self._bind(parts, is_json)
-            parts = parts.positional
+
+        # Most calls pass a valid number of positional arguments, in the order of our parameters.
+        # Those are decoded right here, and all others take the slower path through `_bind`.
+        if type(sent) is list:
+            parts = sent
+        elif sent.keywords or (sent.names != self._names and self._may_disagree(sent)):
+            return self._bind(sent, is_json)
+        else:
+            parts = sent.positional
         if len(parts) not in self._prefixes:
-            return self._bind(SentArguments("", parts), is_json)
-        arguments: list[Any] = []
+            return self._bind(SentArguments(positional=parts), is_json)
+
         format: Format = "json" if is_json else "msgpack"
+        # The length of `arguments` is the index of the current one, also in the error handler.
+        arguments: list[Any] = []
         try:
             for part in parts:
-                arguments.append(
-                    self._codecs[len(arguments)].decode(part, format, is_foreign=is_json)
-                )
+                codec = self._codecs[len(arguments)]
+                arguments.append(codec.decode(part, format, is_foreign=is_json))
         except InvalidValueError as error:
             raise mark_as_request_error(self._invalid_argument(len(arguments), error)) from None
         if self._needs_defaults:
             arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
 
+    def _may_disagree(self, sent: SentArguments) -> bool:
+        """Return whether a caller without our parameter names may have meant other parameters."""
+        has_other_signature = bool(sent.names)
+        # A caller without a signature may have taken one of our parameters for an option.
+        return has_other_signature or not self._indexes.keys().isdisjoint(sent.options)
+
     def _bind(self, sent: SentArguments, is_json: bool) -> tuple[Any, ...]:
         """Match arguments to parameters and decode them, returning a value for every parameter."""
-        theirs = sent.names.split(",") if sent.names else []
-        count = self._count_unmoved(theirs, len(sent.positional))
-        moved = dict(zip(theirs[count:], sent.positional[count:], strict=False))
-        positional = sent.positional[:count] if moved else sent.positional
-        keywords = moved | sent.keywords
-        for name in filter(self._indexes.__contains__, sent.options):
-            index = self._indexes[name]
-            if index >= len(positional) and not self.parameters[index].is_positional_only:
-                raise self._mismatch(
-                    f"{self.name}() has a parameter {name!r}, but the caller treated that keyword "
-                    "as an option because its stub declares no parameters; use with_options() to "
-                    "keep options and arguments apart",
-                    f"$.{name}",
-                )
+        positional, keywords = self._name_moved_arguments(sent)
+        if sent.options:
+            self._check_options(sent.options, len(positional))
         try:
             parts = self._bind_at_callee(*positional, **keywords)
         except TypeError as error:
-            names = [name for name in keywords if name not in self._indexes]
-            rest = self.parameters[len(positional) :]
-            names += [p.name for p in rest if p.required and p.name not in keywords]
-            raise self._mismatch(str(error), f"$.{names[0]}" if names else "$") from None
+            path = self._path_of_mismatch(len(positional), keywords)
+            raise self._mismatch(str(error), path) from None
+
         format: Format = "json" if is_json else "msgpack"
         arguments: list[Any] = []
         for index, part in enumerate(parts):
@@ -482,15 +507,52 @@ class Endpoint(TypedContract):
                 raise mark_as_request_error(failure) from None
         return tuple(arguments)
 
-    def _count_unmoved(self, theirs: list[str], count: int) -> int:
+    def _name_moved_arguments(
+        self, sent: SentArguments
+    ) -> tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]:
+        """Return the positional and keyword arguments, passing those that have moved by name."""
+        if not sent.names:
+            return sent.positional, sent.keywords
+        their_names = sent.names.split(",")
+        unmoved = self._count_unmoved(their_names, len(sent.positional))
+        moved = dict(zip(their_names[unmoved:], sent.positional[unmoved:], strict=False))
+        if not moved:
+            return sent.positional, sent.keywords
+        return sent.positional[:unmoved], moved | sent.keywords
+
+    def _check_options(self, options: tuple[str, ...], positional_count: int) -> None:
+        """Reject a call whose caller took an argument for an option, and so never sent it."""
+        for name in options:
+            index = self._indexes.get(name)
+            if index is None or index < positional_count:
+                continue
+            if not self.parameters[index].is_positional_only:
+                raise self._mismatch(
+                    f"{self.name}() has a parameter {name!r}, but the caller treated that keyword "
+                    "as an option because its stub declares no parameters; use with_options() to "
+                    "keep options and arguments apart",
+                    f"$.{name}",
+                )
+
+    def _path_of_mismatch(self, positional_count: int, keywords: Mapping[str, object]) -> str:
+        """Return the path of the first unknown keyword, or else of the first missing argument."""
+        for name in keywords:
+            if name not in self._indexes:
+                return f"$.{name}"
+        for parameter in self.parameters[positional_count:]:
+            if parameter.required and parameter.name not in keywords:
+                return f"$.{parameter.name}"
+        return "$"
+
+    def _count_unmoved(self, their_names: list[str], count: int) -> int:
         """Return how many of the caller's positional arguments can be bound by position.
 
         A position may have been renamed, but not if either of its names appears elsewhere in the
         other signature, which shows that a parameter was inserted, removed or moved.
         """
-        for index, name in enumerate(theirs[:count]):
-            ours = self._positional[index].name if index < len(self._positional) else None
-            if name != ours and (name in self._indexes or ours in theirs):
+        for index, their_name in enumerate(their_names[:count]):
+            our_name = self._positional[index].name if index < len(self._positional) else None
+            if their_name != our_name and (their_name in self._indexes or our_name in their_names):
                 return index
         return count
 
@@ -511,7 +573,8 @@ class Endpoint(TypedContract):
     def _mismatch(self, message: str, path: str) -> MicroosError:
         """Return the error for arguments that don't fit the signature."""
         # The caller chooses the keywords, and therefore the length of both strings.
-        message, path = message[: limits.HANDLER_ERROR_LENGTH], path[: limits.ENDPOINT_LENGTH]
+        message = message[: limits.HANDLER_ERROR_LENGTH]
+        path = path[: limits.ENDPOINT_LENGTH]
         problem = message.removeprefix(f"{self.name}() ")
         return mark_as_request_error(
             RejectedError(

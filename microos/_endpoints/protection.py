@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
-from inspect import signature
+from inspect import Parameter, signature
 from math import inf
 from typing import Any, TypeVar
 
@@ -44,13 +44,18 @@ from microos.rpc.messages import HandlerResponse
 
 T = TypeVar("T")
 
-BY_ACCOUNT, BY_SERVICE = "@account", "@service"
+BY_ACCOUNT = "@account"
+BY_SERVICE = "@service"
 """The rate limit keys that identify the caller. No parameter can have such a name."""
 
 EVICTION_LOG_INTERVAL = 60.0
 
+WAIT_MIN = 1e-9
+"""Shorter waits, in seconds, are just floating-point error in the accumulated intervals."""
+
 INITIAL_LIMIT = 20.0
-LIMIT_MIN, LIMIT_MAX = 2.0, 1000.0
+LIMIT_MIN = 2.0
+LIMIT_MAX = 1000.0
 """The bounds of a service's adaptive concurrency limit."""
 
 LATE_FRACTION = 0.5
@@ -99,27 +104,18 @@ def key_function(
     """
     if key in (None, BY_ACCOUNT, BY_SERVICE):
         return None
-    function: Callable[..., object]
-    if isinstance(key, str):
-        names, function = [key], lambda **values: values[key]
-    elif callable(key) and not is_async(key):
-        function = key
-        declared = signature(key).parameters.values()
-        if any(each.kind in (each.POSITIONAL_ONLY, each.VAR_POSITIONAL) for each in declared):
-            raise TypeError(f"{endpoint}: the rate_key function must accept arguments by keyword")
-        takes_all = any(each.kind is each.VAR_KEYWORD for each in declared)
-        names = [each.name for each in (parameters if takes_all else declared)]
-    else:
-        raise TypeError(f"{endpoint}: rate_key must be a string or a `def` function, got {key!r}")
+    function, names = _key_source(endpoint, key, parameters)
     indexes = {each.name: index for index, each in enumerate(parameters)}
-    if unknown := [name for name in names if name not in indexes]:
+    unknown = [name for name in names if name not in indexes]
+    if unknown:
         raise TypeError(
             f"{endpoint}: rate_key refers to {unknown[0]!r}, which is not a parameter; use one of "
             f"{', '.join(map(repr, [*indexes, BY_ACCOUNT, BY_SERVICE]))}"
         )
 
     def key_of(arguments: tuple[Any, ...]) -> int:
-        values = [*arguments, *(each.new_default() for each in parameters[len(arguments) :])]
+        omitted = parameters[len(arguments) :]
+        values = [*arguments, *(parameter.new_default() for parameter in omitted)]
         value = function(**{name: values[indexes[name]] for name in names})
         # A caller must not get a new allowance by reordering a dict or spelling out a default.
         return secure_u64(msgspec.json.encode(value, enc_hook=_plain_key, order="deterministic"))
@@ -127,11 +123,30 @@ def key_function(
     return key_of
 
 
+def _key_source(
+    endpoint: str, key: object, parameters: Sequence[HandlerParameter]
+) -> tuple[Callable[..., object], list[str]]:
+    """Return a function that computes the key, and the names of the arguments that it takes."""
+    if isinstance(key, str):
+        return (lambda **values: values[key]), [key]
+    if not callable(key) or is_async(key):
+        raise TypeError(f"{endpoint}: rate_key must be a string or a `def` function, got {key!r}")
+    declared = signature(key).parameters
+    kinds = {parameter.kind for parameter in declared.values()}
+    if Parameter.POSITIONAL_ONLY in kinds or Parameter.VAR_POSITIONAL in kinds:
+        raise TypeError(f"{endpoint}: the rate_key function must accept arguments by keyword")
+    if Parameter.VAR_KEYWORD in kinds:
+        return key, [parameter.name for parameter in parameters]
+    return key, list(declared)
+
+
 def _plain_key(value: Any) -> object:
-    if hasattr(value, "get_secret_value"):
+    """Convert a value that msgspec can't encode into one that is equal only for equal keys."""
+    if hasattr(value, "get_secret_value"):  # All of pydantic's secrets print as asterisks.
         return value.get_secret_value()
-    if hasattr(type(value), "model_fields_set"):
+    if hasattr(type(value), "model_fields_set"):  # A pydantic model.
         return dict(value)
+    # The default string may contain the object's address, which would make every key unique.
     if type(value).__str__ is object.__str__:  # type: ignore[comparison-overlap]
         raise TypeError(f"a {type(value).__name__} can't be a rate limit key; return a string")
     return str(value)
@@ -197,22 +212,32 @@ class RateLimiter:
             due = max(self._due[key], now)
         else:
             self._make_room(now)
-        wait = due - now - (max(1.0, limit.burst / count) - 1.0) * interval
-        # Allow for floating-point error in the accumulated intervals.
-        if wait > 1e-9 and not (limit.wait and now + wait < deadline):
-            per = limit.key.removeprefix("@") if isinstance(limit.key, str) else "key"
-            scope = "" if limit.key is None else f" for each {per}"
-            error = OverloadedError(
-                f"rate limit exceeded: {self._endpoint} allows {limit.rate:g} calls per "
-                f"second{scope}; retry in {wait:.3f} s",
-                reason="rate_limit",
-                retry_after=wait,
-            )
-            if limit.key is not None:
-                error.facts["rate_key"] = per
-            raise mark_as_request_error(error)
+        # A burst of n calls is allowed by letting each call be n - 1 intervals ahead of its time.
+        burst = max(1.0, limit.burst / count)
+        wait = due - now - (burst - 1.0) * interval
+        must_wait = wait > WAIT_MIN
+        if must_wait:
+            can_wait = limit.wait and now + wait < deadline
+            if not can_wait:
+                raise self._rejection(wait)
+        # Only an admitted call uses up the allowance, so that retries can't starve a key.
         self._due[key] = due + interval
-        return now + wait if wait > 1e-9 else None
+        return now + wait if must_wait else None
+
+    def _rejection(self, wait: float) -> OverloadedError:
+        limit = self._limit
+        key_name = limit.key.removeprefix("@") if isinstance(limit.key, str) else "key"
+        scope = "" if limit.key is None else f" for each {key_name}"
+        error = OverloadedError(
+            f"rate limit exceeded: {self._endpoint} allows {limit.rate:g} calls per "
+            f"second{scope}; retry in {wait:.3f} s",
+            reason="rate_limit",
+            retry_after=wait,
+        )
+        if limit.key is not None:
+            error.facts["rate_key"] = key_name
+        mark_as_request_error(error)
+        return error
 
     def _make_room(self, now: float) -> None:
         """Forget up to two idle keys, so that the table shrinks, and evict one if it stays full."""
@@ -277,7 +302,8 @@ class ConcurrencyLimiter:
         elapsed = self._clock.now() - started
         self._mean_duration += SMOOTHING * (elapsed - self._mean_duration)
         is_late = elapsed > LATE_FRACTION * (deadline - started)
-        self._late += SMOOTHING * (is_late - self._late)
+        lateness = 1.0 if is_late else 0.0
+        self._late += SMOOTHING * (lateness - self._late)
         if is_late:
             # Ignore calls that started before the concurrency limit was last reduced, since their
             # latency doesn't reflect the new limit.
@@ -285,4 +311,6 @@ class ConcurrencyLimiter:
                 self.limit = max(LIMIT_MIN, self.limit * DECREASE_FACTOR)
                 self._reduced_at = started + elapsed
         elif 2 * self._running >= self.limit:
+            # The limit grows only while half of it is in use, because a quick call under a light
+            # load says nothing about how much more the service could take.
             self.limit = min(LIMIT_MAX, self.limit + 1.0 / self.limit)

@@ -76,11 +76,18 @@ def take_options(
         The options, and the `SentArguments.options` that the callee must check because the
         contract has no signature.
     """
-    options, positions = {}, contract.positions
-    for name in [*keywords]:
-        if name in names and not (positions and positions.get(name, -1) >= count):
+    options = {}
+    positions = contract.positions
+    for name in list(keywords):
+        if name not in names:
+            continue
+        # A parameter takes precedence over an option, unless it was already passed by position.
+        is_argument = positions is not None and name in positions and positions[name] >= count
+        if not is_argument:
             options[name] = keywords.pop(name)
-    return options, (*options,) if positions is None else ()
+    if positions is None:
+        return options, tuple(options)
+    return options, ()
 
 
 class Caller(Handle):
@@ -136,7 +143,10 @@ class Caller(Handle):
 def _call_stub(stub: object, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
     """Call a stub through the current node, passing every keyword on to the handler."""
     node = current_node()
-    return (node.with_options() if keywords else node).call(stub, *arguments, **keywords)
+    if keywords:
+        # `Node.call` would take a keyword such as `timeout` for an option, but a `Caller` doesn't.
+        return node.with_options().call(stub, *arguments, **keywords)
+    return node.call(stub, *arguments)
 
 
 class _RemoteBase:
@@ -304,10 +314,10 @@ def remote(
         raise TypeError(
             f"{name}: specify either returns=TYPE or, for a streaming endpoint, yields=TYPE"
         )
-    kind = returns if yields is UNSET else yields
+    is_stream = yields is not UNSET
+    kind = yields if is_stream else returns
     if types.is_stream(kind):
         raise TypeError(f"{name}: specify the stream's item type, such as yields=int")
-    is_stream = yields is not UNSET
     contract = TypedContract(name, kind, yields=is_stream, idempotent=idempotent, timeout=timeout)
     return RemoteStream(contract) if is_stream else Remote(contract)
 

@@ -72,6 +72,7 @@ class Stream(ClosableIterator[T]):
                 delivered first.
         """
         results = self._results
+        # An item that has already arrived is returned without waiting for the scheduler.
         item = results.take()
         if item is not None:
             return results.decode(item)
@@ -102,7 +103,8 @@ class Stream(ClosableIterator[T]):
             return
         # `run` must not hold a reference to `self`, or an abandoned stream would never be garbage
         # collected and `__del__` couldn't cancel the call.
-        begin, results = self._begin_call, self._results
+        begin = self._begin_call
+        results = self._results
 
         async def run() -> None:
             try:
@@ -117,6 +119,7 @@ class Stream(ClosableIterator[T]):
         self._task = results.scheduler.spawn(run, partial(results.end, _node_stopped_error()))
 
     def __del__(self) -> None:
+        # A forked child inherits the stream, but the call belongs to its parent.
         if self._task is not None and not self._is_closed and self._process == forks.process:
             self._task.cancel_soon()
 
@@ -143,7 +146,8 @@ class BlockingItems:
 
     async def send_all(self, encode: Callable[[Any], bytes], sender: ItemSender) -> None:
         """Iterate in a single worker thread, so that a generator keeps its thread-local state."""
-        wait_for_room, post = self._threads.callback(sender.wait_for_room), self._threads.post
+        wait_for_room = self._threads.callback(sender.wait_for_room)
+        post = self._threads.post
 
         def send() -> None:
             for item in self._items:
@@ -155,7 +159,9 @@ class BlockingItems:
 
 def wrap_iterators(arguments: tuple[Any, ...], threads: Adapter) -> tuple[Any, ...]:
     """Mark the iterators among a thread's arguments as streams."""
-    return tuple([BlockingItems(a, threads) if hasattr(a, "__next__") else a for a in arguments])
+    return tuple(
+        [BlockingItems(each, threads) if hasattr(each, "__next__") else each for each in arguments]
+    )
 
 
 async def call_with_arguments(
@@ -181,68 +187,97 @@ async def call_with_arguments(
             wrongly imply that the call had no effect, so such an error is wrapped in
             `UncertainError` if the handler may have started.
     """
-    sender = ItemSender(name, scheduler)
+    upload = _Upload(scheduler, name, arguments, encode)
     results = None if streams is None else streams.results
-    failure: Exception | None = None
-    has_invalid_item = False
-    """Whether `failure` is a validation error for an item, rather than raised by the iterator."""
-
-    def encode_item(item: Any) -> bytes:
-        nonlocal has_invalid_item
-        try:
-            encoded = encode(item)
-            sender.check_size(encoded)
-        except RejectedError:
-            has_invalid_item = True
-            raise
-        return encoded
-
-    async def send_all() -> None:
-        if isinstance(arguments, BlockingItems):
-            await arguments.send_all(encode_item, sender)
-            return
-        items = aiter(arguments)
-        try:
-            async for item in items:
-                if not sender.offer(encode_item(item)):
-                    await sender.wait_for_room()
-        finally:
-            if isasyncgen(items):
-                await items.aclose()
-
-    async def send() -> None:
-        nonlocal failure
-        try:
-            await send_all()
-        except BaseException as error:
-            failure = error if isinstance(error, Exception) else scheduler.handler_failure(error)
-            remote_error = RemoteError(
-                f"{name}: the input stream was aborted because the caller's iterator raised "
-                f"{type(failure).__name__}",
-                reason="caller",
-            )
-            sender.end(remote_error)
-        else:
-            sender.end()
-
-    result, error = None, None
+    result = None
+    call_error: Exception | None = None
 
     async def make_call() -> None:
-        nonlocal result, error
+        nonlocal result, call_error
         try:
-            result = await call(*call_arguments, streams=CallerStreams(sender, results))
-        except Exception as caught:
-            error = caught
+            result = await call(*call_arguments, streams=CallerStreams(upload.sender, results))
+        except Exception as error:
+            call_error = error
 
-    await scheduler.run_alongside(make_call, send)
-    denies_effects = isinstance(failure, UnavailableError | RejectedError)
-    if denies_effects and not has_invalid_item and not isinstance(error, UnavailableError):
+    # Both keep their errors for later, because the iterator's failure usually makes the call fail
+    # too, and it is the cause that the caller needs to see.
+    await scheduler.run_alongside(make_call, upload.run)
+
+    failure = upload.failure
+    if failure is None:
+        if call_error is not None:
+            raise call_error
+        return result
+    denies_effect = isinstance(failure, UnavailableError | RejectedError)
+    may_have_run = not isinstance(call_error, UnavailableError)
+    if denies_effect and may_have_run and not upload.has_invalid_item:
         raise UncertainError(
             f"{name}: the handler may have run, but the input stream failed: {failure}",
             reason="interrupted",
         ) from failure
-    if failure is not None:
-        raise failure
-    if error is not None:
-        raise error
-    return result
+    raise failure
+
+
+class _Upload:
+    """Sends the items of a call's stream argument to the handler."""
+
+    def __init__(
+        self,
+        scheduler: TaskScheduler,
+        name: str,
+        items: AsyncIterable[Any],
+        encode: Callable[[Any], bytes],
+    ) -> None:
+        self._scheduler = scheduler
+        self._name = name
+        self._items = items
+        self._encode = encode
+        self.sender = ItemSender(name, scheduler)
+        self.failure: Exception | None = None
+        self.has_invalid_item = False
+        """Whether `failure` is an item's validation error, rather than raised by the iterator."""
+
+    async def run(self) -> None:
+        """Send every item, and then end the stream, with an error if the iterator has failed."""
+        try:
+            await self._send_all()
+        except BaseException as error:
+            if isinstance(error, Exception):
+                self.failure = error
+            else:
+                # This re-raises our own cancellation, which comes when the call has ended.
+                self.failure = self._scheduler.handler_failure(error)
+            # Without an error, the handler would take the items so far for the whole stream.
+            remote_error = RemoteError(
+                f"{self._name}: the input stream was aborted because the caller's iterator raised "
+                f"{type(self.failure).__name__}",
+                reason="caller",
+            )
+            self.sender.end(remote_error)
+        else:
+            self.sender.end()
+
+    async def _send_all(self) -> None:
+        sender = self.sender
+        if isinstance(self._items, BlockingItems):
+            await self._items.send_all(self._encode_item, sender)
+            return
+        iterator = aiter(self._items)
+        try:
+            async for item in iterator:
+                if not sender.offer(self._encode_item(item)):
+                    await sender.wait_for_room()
+        finally:
+            # The call may end before the generator does, whose cleanup shouldn't have to wait for
+            # the garbage collector.
+            if isasyncgen(iterator):
+                await iterator.aclose()
+
+    def _encode_item(self, item: Any) -> bytes:
+        try:
+            encoded = self._encode(item)
+            self.sender.check_size(encoded)
+        except RejectedError:
+            self.has_invalid_item = True
+            raise
+        return encoded

@@ -93,68 +93,86 @@ def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> Handl
     Raises:
         TypeError: If `handler` isn't a function, or a parameter is unannotated or variadic.
     """
-    yields = inspect.isasyncgenfunction(handler) or inspect.isgeneratorfunction(handler)
     if inspect.ismethod(handler):
         raise TypeError(METHOD_ERROR.format(name))
     if not inspect.isfunction(handler):
         raise TypeError(f"{name}: a handler must be a function, got {handler!r}")
-    try:
-        hints = dict(hints_of(handler))
-    except (NameError, AttributeError, SyntaxError, TypeError) as error:
-        raise TypeError(
-            f"{name}: the type hints cannot be resolved: {error}; "
-            "define the types at module level, above the handler"
-        ) from error
-    parameters = inspect.signature(handler).parameters.values()
+    hints = _resolve_hints(name, handler)
+    parameters = list(inspect.signature(handler).parameters.values())
     for parameter in parameters:
         if parameter.kind in VARIADIC:
             raise TypeError(
                 f"{name}: parameter `{parameter}` is variadic; declare each parameter by name, or "
                 "accept a list or a dict"
             )
-    for hinted in (*(parameter.name for parameter in parameters), "return"):
-        if hinted == "self" and hinted not in hints:
+
+    needed_hints = [parameter.name for parameter in parameters] + ["return"]
+    for hinted in needed_hints:
+        if hinted in hints:
+            continue
+        if hinted == "self":  # In the body of its class, a method is still a plain function.
             raise TypeError(METHOD_ERROR.format(name))
-        if hinted not in hints and needs_hints:
+        if needs_hints:
             raise TypeError(f"{name}: `{hinted}` is missing a type annotation")
-        hints.setdefault(hinted, Any)
-    of_async = is_async(handler)
-    returns, returns_stream = _item_type(name, "return", hints["return"], of_async)
-    if yields and not returns_stream:
-        raise TypeError(
-            f"{name}: the handler is a generator, but its return annotation is {hints['return']}; "
-            f"declare `-> {_stream_name(of_async)}`"
-        )
-    if returns_stream and not yields:
-        raise TypeError(
-            f"{name}: the handler is annotated as returning {hints['return']}, but is not a "
-            "generator; yield the items, or return a list instead"
-        )
-    described = [
-        _parameter(name, parameter, hints[parameter.name], of_async) for parameter in parameters
-    ]
-    if sum(parameter.is_stream for parameter in described) > 1:
+        hints[hinted] = Any
+
+    returns, yields = _result_type(name, handler, hints["return"])
+    described = tuple(
+        _parameter(name, parameter, hints[parameter.name], is_async(handler))
+        for parameter in parameters
+    )
+    streams = [parameter for parameter in described if parameter.is_stream]
+    if len(streams) > 1:
         raise TypeError(
             f"{name}: a handler cannot have more than one stream parameter; use a single stream "
             "whose item type is a union"
         )
-    return HandlerSignature(tuple(described), returns, yields)
+    return HandlerSignature(described, returns, yields)
+
+
+def _resolve_hints(name: str, handler: Handler) -> dict[str, Any]:
+    try:
+        return dict(hints_of(handler))
+    except (NameError, AttributeError, SyntaxError, TypeError) as error:
+        raise TypeError(
+            f"{name}: the type hints cannot be resolved: {error}; "
+            "define the types at module level, above the handler"
+        ) from error
+
+
+def _result_type(name: str, handler: Handler, hint: Any) -> tuple[Any, bool]:
+    """Like `_item_type`, but check that exactly the generators are annotated as streams."""
+    is_generator = inspect.isasyncgenfunction(handler) or inspect.isgeneratorfunction(handler)
+    returns, returns_stream = _item_type(name, "return", hint, is_async(handler))
+    if is_generator and not returns_stream:
+        raise TypeError(
+            f"{name}: the handler is a generator, but its return annotation is {hint}; "
+            f"declare `-> {_stream_name(is_async(handler))}`"
+        )
+    if returns_stream and not is_generator:
+        raise TypeError(
+            f"{name}: the handler is annotated as returning {hint}, but is not a "
+            "generator; yield the items, or return a list instead"
+        )
+    return returns, returns_stream
 
 
 def _parameter(
-    name: str, parameter: inspect.Parameter, hint: Any, of_async: bool
+    name: str, parameter: inspect.Parameter, hint: Any, is_async_def: bool
 ) -> HandlerParameter:
-    kind, is_stream = _item_type(name, parameter.name, hint, of_async)
+    kind, is_stream = _item_type(name, parameter.name, hint, is_async_def)
     default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
     field: Any = None
+    # The class is recognized by its name, so that we needn't import pydantic.
     if type(default).__name__ == "FieldInfo":
+        # In `limit: int = Field(10, gt=0)`, the field holds both constraints and the real default.
         field = default
-        kind = Annotated[kind, *field.metadata] if field.metadata else kind
-        default = (
-            msgspec.NODEFAULT
-            if field.is_required()
-            else field.get_default(call_default_factory=True)
-        )
+        if field.metadata:
+            kind = Annotated[kind, *field.metadata]
+        if field.is_required():
+            default = msgspec.NODEFAULT
+        else:
+            default = field.get_default(call_default_factory=True)
     elif is_stream and default is not msgspec.NODEFAULT:
         raise TypeError(f"{name}: stream parameter `{parameter.name}` cannot have a default value")
     return HandlerParameter(
@@ -182,14 +200,19 @@ def binder(
     """
     positional = [each for each in parameters if not each.is_keyword_only]
     keyword_only = parameters[len(positional) :]
-    words = [each.name for each in parameters]
+    positional_only = [each for each in positional if each.is_positional_only]
+
+    # For `def f(a, /, b=1, *, c)`, the source is `lambda a, /, b, *, c: (a, b, c, )`. The star is
+    # inserted first, because inserting the slash would shift its position.
+    header = [each.name for each in parameters]
     if keyword_only:
-        words.insert(len(positional), "*")
-    if is_strict and (count := sum(each.is_positional_only for each in positional)):
-        words.insert(count, "/")
+        header.insert(len(positional), "*")
+    if is_strict and positional_only:
+        header.insert(len(positional_only), "/")
     values = "".join(f"{each.name}, " for each in parameters)
-    bind: FunctionType = eval(f"lambda {', '.join(words)}: ({values})", {})
-    bind.__qualname__ = name
+    bind: FunctionType = eval(f"lambda {', '.join(header)}: ({values})", {})
+
+    bind.__qualname__ = name  # The interpreter's errors then name the endpoint.
     bind.__defaults__ = (OMITTED,) * (len(positional) - required_count(positional))
     bind.__kwdefaults__ = {each.name: OMITTED for each in keyword_only if not each.required}
     return bind
@@ -200,31 +223,31 @@ def required_count(positional: Sequence[HandlerParameter]) -> int:
     return max((number for number, each in enumerate(positional, 1) if each.required), default=0)
 
 
-def _item_type(name: str, hinted: str, hint: Any, of_async: bool) -> tuple[Any, bool]:
+def _item_type(name: str, hinted: str, hint: Any, is_async_def: bool) -> tuple[Any, bool]:
     """Return `(item type, True)` if `hint` denotes a stream, and otherwise `(hint, False)`.
 
     Args:
-        of_async: Whether the handler is an `async def` function.
+        is_async_def: Whether the handler is an `async def` function.
     """
     origin = get_origin(hint) or hint
     if origin not in (*ASYNC_STREAMS, *SYNC_STREAMS):
         return hint, False
-    if (origin in ASYNC_STREAMS) != of_async:
-        kind = "an `async def`" if of_async else "a `def`"
+    if (origin in ASYNC_STREAMS) != is_async_def:
+        kind = "an `async def`" if is_async_def else "a `def`"
         raise TypeError(
             f"{name}: `{hinted}` is annotated as {hint}, but the handler is {kind} function; use "
-            f"{_stream_name(of_async)}"
+            f"{_stream_name(is_async_def)}"
         )
     items = get_args(hint)
     if not items:
         raise TypeError(
-            f"{name}: `{hinted}` does not specify an item type; use {_stream_name(of_async)}"
+            f"{name}: `{hinted}` does not specify an item type; use {_stream_name(is_async_def)}"
         )
     return items[0], True
 
 
-def _stream_name(of_async: bool) -> str:
-    return "AsyncIterator[T]" if of_async else "Iterator[T]"
+def _stream_name(is_async_def: bool) -> str:
+    return "AsyncIterator[T]" if is_async_def else "Iterator[T]"
 
 
 def is_stream(kind: Any) -> bool:
@@ -246,46 +269,84 @@ def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempote
     Raises:
         TypeError: If a type isn't supported, or a default can't be represented in JSON.
     """
-    item_schemas, definitions = json_schemas(
-        [codec_of(each.kind, name) for each in signature.parameters]
+    parameter_schemas, parameter_definitions = json_schemas(
+        [codec_of(parameter.kind, name) for parameter in signature.parameters]
     )
-    (result,), rendered = json_schemas([codec_of(signature.returns, name)], "serialization")
-    definitions = rendered | definitions
-    items, keywords, takes = [], {}, {}
-    for parameter, item in zip(signature.parameters, item_schemas, strict=True):
-        item["title"] = parameter.name
+    (result_schema,), result_definitions = json_schemas(
+        [codec_of(signature.returns, name)], "serialization"
+    )
+    # The encoder sorts the keys, so the order in which they are added doesn't matter.
+    document: dict[str, Any] = {
+        "title": name,
+        "$defs": result_definitions | parameter_definitions,
+        **_describe_parameters(name, signature.parameters, parameter_schemas),
+    }
+    if signature.yields:
+        document["yields"] = result_schema
+    else:
+        document["returns"] = result_schema
+    if idempotent:
+        document["idempotent"] = True
+    if description := _description(handler):
+        document["description"] = description
+    return _json.encode(document)
+
+
+def _describe_parameters(
+    name: str, parameters: Sequence[HandlerParameter], schemas: Sequence[dict[str, Any]]
+) -> dict[str, Any]:
+    """Return the `arguments`, `keywords` and `takes` of a schema, given each parameter's own."""
+    described: dict[str, Any] = {}
+    positional: list[HandlerParameter] = []
+    items: list[dict[str, Any]] = []
+    keywords: dict[str, Any] = {}
+    required_keywords: list[str] = []
+    for parameter, parameter_schema in zip(parameters, schemas, strict=True):
+        parameter_schema["title"] = parameter.name
+        _add_default(name, parameter, parameter_schema)
         if parameter.is_stream:
-            takes = {"takes": item}
-            continue
-        if parameter.is_keyword_only:
-            keywords[parameter.name] = item
+            described["takes"] = parameter_schema
+        elif parameter.is_keyword_only:
+            keywords[parameter.name] = parameter_schema
+            if parameter.required:
+                required_keywords.append(parameter.name)
         else:
-            items.append(item)
-        if not parameter.required and not (parameter.field and parameter.field.default_factory):
-            try:
-                item["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
-            except TypeError as error:
-                raise TypeError(
-                    f"{name}: the default value of `{parameter.name}` is not JSON serializable: "
-                    f"{error}; use a JSON-compatible value or None"
-                ) from error
-    values = [each for each in signature.parameters if not each.is_stream]
-    arguments = {
+            positional.append(parameter)
+            items.append(parameter_schema)
+
+    described["arguments"] = {
         "type": "array",
         "prefixItems": items,
-        "minItems": required_count(values[: len(items)]),
+        "minItems": required_count(positional),
         "maxItems": len(items),
     }
     if keywords:
-        required = sorted(each.name for each in values[len(items) :] if each.required)
-        takes["keywords"] = {"type": "object", "properties": keywords, "required": required}
-    returned = {"yields" if signature.yields else "returns": result}
-    about: dict[str, Any] = {"idempotent": True} if idempotent else {}
-    # Any other callable, such as a `partial`, would inherit the docstring of its class.
-    if inspect.isroutine(handler) and (text := inspect.cleandoc(handler.__doc__ or "")):
-        text = text.encode(errors="backslashreplace").decode()
-        is_long = len(text) > limits.DESCRIPTION_LENGTH
-        about["description"] = text[: limits.DESCRIPTION_LENGTH - 1] + "…" if is_long else text
-    return _json.encode(
-        {"title": name, **about, "arguments": arguments, **takes, **returned, "$defs": definitions}
-    )
+        described["keywords"] = {
+            "type": "object",
+            "properties": keywords,
+            "required": sorted(required_keywords),
+        }
+    return described
+
+
+def _add_default(name: str, parameter: HandlerParameter, parameter_schema: dict[str, Any]) -> None:
+    if parameter.required or parameter.is_stream:
+        return
+    if parameter.field and parameter.field.default_factory:
+        return  # Its value may differ each time, but equal signatures must have equal schemas.
+    try:
+        parameter_schema["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
+    except TypeError as error:
+        raise TypeError(
+            f"{name}: the default value of `{parameter.name}` is not JSON serializable: "
+            f"{error}; use a JSON-compatible value or None"
+        ) from error
+
+
+def _description(handler: Handler) -> str:
+    """Return a handler's docstring, cut to the length that a schema may have."""
+    text = inspect.cleandoc(handler.__doc__ or "")
+    text = text.encode(errors="backslashreplace").decode()  # JSON can't hold a lone surrogate.
+    if len(text) > limits.DESCRIPTION_LENGTH:
+        return text[: limits.DESCRIPTION_LENGTH - 1] + "…"
+    return text

@@ -94,7 +94,8 @@ class Resource(Generic[T_co]):
         if owner in values:
             return values[owner]
         if owner is None and len(values) == 1:
-            return values.popitem()[1]
+            (value,) = values.values()
+            return value
         if owner is None and values:
             raise RuntimeError(
                 f"several nodes in this process provide the resource {self._name}; call get() "

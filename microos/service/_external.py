@@ -24,9 +24,10 @@ def parse_address(service: str, url: str) -> Address:
     try:
         parts = urlsplit(url)
         port = parts.port or PORTS[parts.scheme]
-    except (ValueError, KeyError):
-        parts, port = urlsplit(""), 0
-    if not parts.hostname:
+        host = parts.hostname
+    except (ValueError, KeyError):  # The URL is malformed, or its scheme has no default port.
+        host = None
+    if not host:
         raise ValueError(
             f"service {service!r} requires an HTTP URL such as http://10.0.0.9:8080, got "
             f"{redact_url(url)!r}"
@@ -36,7 +37,7 @@ def parse_address(service: str, url: str) -> Address:
             f"the URL of service {service!r} is published to every node, so it must not contain "
             "credentials or a query; send them with each request instead"
         )
-    return Address(parts.hostname, port)
+    return Address(host, port)
 
 
 def health_check(url: str) -> Callable[[], None]:

@@ -64,7 +64,8 @@ class ServiceHost:
         self._application = application
         self._in_loop = _open_loop_path(kernel, front_ends)
         self._lifespans: Lifespans | None = None
-        if resources := [each for service in services for each in service._resources]:
+        resources = [resource for service in services for resource in service._resources]
+        if resources:
             self._lifespans = Lifespans(kernel, resources, application, threads)
         self._handlers: dict[str, Handler] = {}
         self._loop_handlers: dict[str, Handler] = {}
@@ -148,21 +149,27 @@ class ServiceHost:
     def _serve_on(
         self, calls: CallDriver, runner: HandlerRunner, services: Sequence[Service], **options: Any
     ) -> dict[str, Handler]:
+        """Build the handlers for one thread's call driver, and return them by endpoint name."""
         middleware = [adapt_middleware(each, runner.adapter) for each in self._middleware]
         handlers = self._serve_endpoints(
             services, application=runner, clock=calls.scheduler, middleware=middleware, **options
         )
         for service in services:
             for endpoint in service._endpoints.values():
-                if (name := endpoint.name) not in handlers:
-                    continue
+                name = endpoint.name
+                handler = handlers.get(name)
+                if handler is None:
+                    continue  # The option `only` has left it out.
+                # Built-in services don't wait for the hooks, which may themselves need them.
                 if self._lifespans is not None and not service._is_reserved:
-                    handlers[name] = self._lifespans.guard(name, handlers[name])
+                    handler = self._lifespans.guard(name, handler)
                 if endpoint.is_subscriber:
-                    handlers[name] = self._traced_subscriber(name, handlers[name])
+                    # Subscribers and tasks aren't registered, so that no call can reach them.
+                    handler = self._traced_subscriber(name, handler)
                 else:
-                    handlers[name] = self._traced(name, handlers[name])
-                    self._register(calls, service, endpoint, handlers[name])
+                    handler = self._traced(name, handler)
+                    self._register(calls, service, endpoint, handler)
+                handlers[name] = handler
         return handlers
 
     def _register(
@@ -229,22 +236,24 @@ class ServiceHost:
 
     def async_handler_names(self) -> dict[CodeType, str]:
         """Return the endpoint name of each `async def` handler, by the handler's code object."""
-        return {
-            endpoint.handler.__code__: endpoint.name
-            for service in self.services
-            for endpoint in service._endpoints.values()
-            if is_async(endpoint.handler) and not service._is_reserved
-        }
+        names: dict[CodeType, str] = {}
+        for service in self.services:
+            if service._is_reserved:
+                continue
+            for endpoint in service._endpoints.values():
+                if is_async(endpoint.handler):
+                    names[endpoint.handler.__code__] = endpoint.name
+        return names
 
     def _subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
         """Return the subscriber for a message or event handler. Calls never reach such handlers."""
-        second = [parameter.kind for parameter in endpoint.parameters[1:]]
+        value_type, *other_types = [parameter.kind for parameter in endpoint.parameters]
         return MessageSubscriber(
             self._handlers[endpoint.name],
-            takes_topic=second == [str],
-            takes_event=second in ([Event], [Event[Any]]),
+            takes_topic=other_types == [str],
+            takes_event=other_types in ([Event], [Event[Any]]),
             timeout=endpoint.timeout or math.inf,
-            value_type=endpoint.parameters[0].kind if endpoint.parameters else Any,
+            value_type=value_type,
         )
 
     def _event_subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
@@ -257,7 +266,8 @@ class ServiceHost:
 
     def _traced(self, name: str, handler: Handler) -> Handler:
         """Wrap a handler to record a span and a duration sample for each call."""
-        recorder, durations = self._kernel.telemetry.recorder, self._durations
+        recorder = self._kernel.telemetry.recorder
+        durations = self._durations
 
         async def run(call: IncomingCall) -> bytes | HandlerResponse:
             with recorder.handler(name, call.span, call.metadata, durations):
@@ -267,7 +277,8 @@ class ServiceHost:
 
     def _traced_subscriber(self, name: str, handler: Handler) -> Handler:
         """Like `_traced`, but also record the failures that a caller would otherwise report."""
-        recorder, durations = self._kernel.telemetry.recorder, self._durations
+        recorder = self._kernel.telemetry.recorder
+        durations = self._durations
         clock = self._kernel.runtime.clock
 
         async def run(call: IncomingCall) -> bytes | HandlerResponse:
@@ -278,17 +289,18 @@ class ServiceHost:
                     return await handler(call)
                 except RejectedError as error:
                     span.keep()
-                    if (
-                        origin_of(error) == "request"
-                    ):  # The payload doesn't match the handler's type.
+                    is_invalid_payload = origin_of(error) == "request"
+                    if is_invalid_payload:
                         span.set_error(error)
                         span.fail(span.error)
                     raise
                 except BaseException as error:
-                    if not isinstance(error, Exception) and clock.now() >= call.deadline:
-                        span.set_error(
-                            TimeoutError(f"{name} timed out").with_traceback(error.__traceback__)
-                        )
+                    # A timeout arrives as a cancellation, whose traceback shows where the handler
+                    # was waiting.
+                    is_cancelled = not isinstance(error, Exception)
+                    if is_cancelled and clock.now() >= call.deadline:
+                        timeout = TimeoutError(f"{name} timed out")
+                        span.set_error(timeout.with_traceback(error.__traceback__))
                     raise
 
         return run

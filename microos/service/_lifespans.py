@@ -49,12 +49,10 @@ class Lifespans:
         threads: HandlerRunner,
     ) -> None:
         self._kernel = kernel
-        self._hooks = [
-            _RunningHook(
-                kernel, each, application if isasyncgenfunction(each._function) else threads
-            )
-            for each in resources
-        ]
+        self._hooks: list[_RunningHook] = []
+        for resource in resources:
+            runner = application if isasyncgenfunction(resource._function) else threads
+            self._hooks.append(_RunningHook(kernel, resource, runner))
         self._started: list[_RunningHook] = []
         self._is_serving = False
         kernel.tasks.hold_application()
@@ -74,6 +72,7 @@ class Lifespans:
     async def start(self) -> None:
         """Run each hook up to its `yield`, or raise the exception of the first one that fails."""
         for hook in self._hooks:
+            # The hook is listed first, so that `_finish` also cancels one that is still starting.
             self._started.append(hook)
             await hook.start()
         self._is_serving = True
@@ -93,10 +92,23 @@ class _RunningHook:
         self._resource = resource
         self._node = runner.node
         self._scope = trio.CancelScope()
-        self._settled, self._resumed, self._ended = trio.Event(), trio.Event(), trio.Event()
+        self._settled = trio.Event()
+        """Set once the hook has either yielded or ended."""
+        self._resumed = trio.Event()
+        """Set to let the hook continue after its `yield`."""
+        self._ended = trio.Event()
         self._has_yielded = False
         self._error: Exception | None = None
-        function, hold = resource._function, runner.adapter.callback(self._hold)
+        self._run = self._adapt(resource._function, runner)
+
+    def _adapt(
+        self, function: Callable[[], Any], runner: HandlerRunner
+    ) -> Callable[[], Awaitable[None]]:
+        """Return a function that runs the whole hook in one of the application's tasks or threads.
+
+        At its `yield`, the hook calls back into the node's thread and waits there, in `_hold`.
+        """
+        hold = runner.adapter.callback(self._hold)
 
         async def run_async() -> None:
             async with asynccontextmanager(function)() as value:
@@ -108,9 +120,7 @@ class _RunningHook:
 
         run = run_async if isasyncgenfunction(function) else run_sync
         run.__qualname__ = function.__qualname__  # For the adapter's error message.
-        self._run: Callable[[], Awaitable[None]] = runner.adapter.adapt(
-            runner.decorated(run), is_handler=False
-        )
+        return runner.adapter.adapt(runner.decorated(run), is_handler=False)
 
     async def start(self) -> None:
         self._kernel.tasks.spawn(self._supervise)
@@ -136,6 +146,7 @@ class _RunningHook:
         await self._resumed.wait()
 
     async def _supervise(self) -> None:
+        """Run the hook to its end, and stop the node if it fails while its resource is in use."""
         hosting_node.set(self._node)
         try:
             with self._scope:
@@ -148,8 +159,11 @@ class _RunningHook:
             self._resource._values.pop(handle_of(self._node), None)
             self._settled.set()
             self._ended.set()
-        if self._error is None or not self._has_yielded:
+
+        if self._error is None:
             return
+        if not self._has_yielded:
+            return  # `start` raises the error.
         cause = unwrap_group(self._error)
         self._report(
             f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH],

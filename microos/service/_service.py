@@ -25,9 +25,7 @@ from inspect import isasyncgenfunction, isgeneratorfunction, signature
 from math import inf
 from numbers import Real
 from types import MappingProxyType
-from typing import Any, Literal, TypeVar, get_origin, overload
-
-import msgspec
+from typing import Any, Literal, TypeVar, overload
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
@@ -37,7 +35,6 @@ from microos._endpoints.protection import RateLimit
 from microos._endpoints.remote import DECLARATION
 from microos._security.access import check_scope_name
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
-from microos.event._record import Event
 from microos.event._topic import (
     ATTEMPTS,
     DurableSubscription,
@@ -46,6 +43,7 @@ from microos.event._topic import (
 )
 from microos.monitor._checks import HealthCheck
 from microos.service._current import Resource
+from microos.service._subscriber import SubscriberEndpoint
 from microos.sync._leader_task import LeaderTask
 from microos.task._cron import CronSchedule
 from microos.task._function import TaskEndpoint, TaskExecutor, TaskOptions, takes_tick
@@ -77,32 +75,6 @@ C = TypeVar("C", bound=Callable[[], Coroutine[Any, Any, str | None] | str | None
 
 L = TypeVar("L", bound=Callable[..., Any])
 """A leader task."""
-
-
-class _SubscriberEndpoint(Endpoint):
-    """The endpoint for a message or event handler, whose return value is ignored."""
-
-    is_subscriber = True
-
-    def __init__(self, service: str, handler: Callable[..., Any], timeout: float) -> None:
-        super().__init__(service, handler, internal=True, timeout=timeout)
-        # The event envelope and its payload are passed separately, so decode `Event[Order]` as a
-        # plain `Event`.
-        self.parameters = tuple(
-            msgspec.structs.replace(each, kind=Event) if get_origin(each.kind) is Event else each
-            for each in self.parameters
-        )
-        self._set_arguments()
-
-    def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
-        """Decode the arguments, and reattach the value to the `Event`, which is sent without it."""
-        decoded = super().arguments(body, is_json=is_json)
-        if isinstance(decoded[-1], Event):
-            decoded = (decoded[0], msgspec.structs.replace(decoded[-1], value=decoded[0]))
-        return decoded
-
-    def result(self, value: Any, *, is_json: bool = False) -> bytes:
-        return b""
 
 
 class Service:
@@ -328,16 +300,7 @@ class Service:
             if scope is not None and public:
                 raise TypeError(f"{self.name}: an endpoint with a scope cannot be public")
             check_scope_name(scope or "")
-            limit = None
-            if rate is not None:
-                if not isinstance(rate, Real):
-                    raise TypeError(f"{self.name}: rate must be a number, got {rate!r}")
-                burst_size = max(1, round(rate / 10)) if burst is None else burst
-                limit = RateLimit(rate, burst_size, shared, wait, rate_key)
-            elif burst is not None or shared or wait:
-                raise TypeError(f"{self.name}: `burst`, `shared` and `wait` require `rate`")
-            elif rate_key is not None:
-                raise TypeError(f"{self.name}: `rate_key` requires `rate`")
+            limit = self._rate_limit(rate, burst, shared, wait, rate_key)
             endpoint = Endpoint(
                 self.name,
                 handler,
@@ -351,6 +314,27 @@ class Service:
             return self._declare(endpoint)
 
         return declare if handler is None else declare(handler)
+
+    def _rate_limit(
+        self,
+        rate: float | None,
+        burst: int | None,
+        shared: bool,
+        wait: bool,
+        key: str | Callable[..., object] | None,
+    ) -> RateLimit | None:
+        """Validate the rate-limiting options of `rpc`, and return None if there is no limit."""
+        if rate is None:
+            if burst is not None or shared or wait:
+                raise TypeError(f"{self.name}: `burst`, `shared` and `wait` require `rate`")
+            if key is not None:
+                raise TypeError(f"{self.name}: `rate_key` requires `rate`")
+            return None
+        if not isinstance(rate, Real):
+            raise TypeError(f"{self.name}: rate must be a number, got {rate!r}")
+        if burst is None:
+            burst = max(1, round(rate / 10))
+        return RateLimit(rate, burst, shared, wait, key)
 
     def on(
         self,
@@ -406,16 +390,17 @@ class Service:
             >>> await outbox.get()
             'Thank you for order o-1'
         """
-        if patterns and callable(patterns[0]):
+        if patterns and callable(patterns[0]):  # The decorator was used without parentheses.
             raise TypeError(
                 f'{self.name}: @service.on requires a topic argument; use @service.on("topic")'
             )
         check_patterns(patterns)
         require_str("group", group)
-        self._require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "attempts", attempts)
+        self._check_attempts(attempts)
         if start not in (None, "earliest", "latest"):
             raise ValueError(f'{self.name}: start must be "earliest" or "latest", got {start!r}')
-        if not durable and (attempts != ATTEMPTS or not ordered or start):
+        has_durable_options = attempts != ATTEMPTS or not ordered or start is not None
+        if has_durable_options and not durable:
             raise TypeError(f"{self.name}: attempts, ordered and start require durable=True")
         if durable and not group:
             raise TypeError(
@@ -425,36 +410,21 @@ class Service:
             )
 
         def declare(handler: Callable[..., Any]) -> Any:
-            endpoint = _SubscriberEndpoint(self.name, handler, timeout)
+            endpoint = SubscriberEndpoint(self.name, handler, timeout)
             if len(group) > limits.SERVICE_NAME_LENGTH:
                 raise ValueError(
                     f"{endpoint.name}: the group name must be at most "
                     f"{limits.SERVICE_NAME_LENGTH} characters long, got {len(group)}"
                 )
-            kinds = [parameter.kind for parameter in endpoint.parameters]
-            has_streams = endpoint.yields or endpoint.stream_index is not None
-            second = ([], [str], [Event]) if durable else ([], [str])
-            if (
-                has_streams
-                or endpoint.keyword_only
-                or kinds[:1] == [Event]
-                or len(kinds) not in (1, 2)
-                or kinds[1:] not in second
-            ):
-                raise TypeError(
-                    f"{endpoint.name}: a message handler must accept the message value as its "
-                    "first argument, optionally followed by the topic (str) or, with "
-                    "durable=True, the event (microos.Event); streams and keyword-only parameters "
-                    "are not supported"
-                )
+            endpoint.check_signature(is_durable=durable)
             self._declare(endpoint)
             if durable:
                 self._durable[endpoint.function] = DurableSubscription(
                     endpoint.name, patterns, group, attempts, ordered, start
                 )
-                return handler
-            subscription = Subscription(endpoint.name, patterns, group)
-            self._subscriptions[endpoint.function] = subscription
+            else:
+                subscription = Subscription(endpoint.name, patterns, group)
+                self._subscriptions[endpoint.function] = subscription
             return handler
 
         return declare
@@ -626,7 +596,8 @@ class Service:
         def declare(function: H) -> H:
             endpoint = TaskEndpoint(self.name, function, options)
             others = endpoint.parameters[1:] if takes_tick(endpoint) else endpoint.parameters
-            if required := [each.name for each in others if each.required]:
+            required = [parameter.name for parameter in others if parameter.required]
+            if required:
                 raise TypeError(
                     f"{endpoint.name}: a schedule has no value for the parameter {required[0]!r}; "
                     "give it a default, or, to receive the tick, make it the first positional "
@@ -638,10 +609,13 @@ class Service:
 
         return declare
 
-    def _require_between_one_and(self, maximum: int, option: str, value: int) -> None:
-        require_count(option, value)
-        if not 1 <= value <= maximum:
-            raise ValueError(f"{self.name}: {option} must be between 1 and {maximum}, got {value}")
+    def _check_attempts(self, attempts: int) -> None:
+        require_count("attempts", attempts)
+        if not 1 <= attempts <= limits.EVENT_ATTEMPTS_MAX:
+            raise ValueError(
+                f"{self.name}: attempts must be between 1 and {limits.EVENT_ATTEMPTS_MAX}, got "
+                f"{attempts}"
+            )
 
     @property
     def _subscribers(self) -> tuple[tuple[Endpoint, Subscription], ...]:

@@ -43,7 +43,7 @@ from microos._base.exceptions import mark_as_request_error, origin_of, unwrap_gr
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._endpoints.endpoint import Endpoint
-from microos._endpoints.protection import BY_ACCOUNT, BY_SERVICE, ConcurrencyLimiter, RateLimiter
+from microos._endpoints.protection import BY_SERVICE, ConcurrencyLimiter, RateLimiter
 from microos._endpoints.types import is_async
 from microos._execution.handle import run_inline
 from microos._execution.portal.activity import activity_context
@@ -184,48 +184,51 @@ def serve_endpoints(
     Raises:
         ValueError: If two services have the same name.
     """
-    names: dict[str, None] = {}
-    bound: dict[str, Handler] = {}
+    service_names: set[str] = set()
+    handlers: dict[str, Handler] = {}
     for service in services:
-        if service.name in names:
+        if service.name in service_names:
             raise ValueError(
                 f"duplicate service name {service.name!r}; service names must be unique within a "
                 "node"
             )
-        names[service.name] = None
+        service_names.add(service.name)
         boundary = _ErrorBoundary(
             observe, entropy, settings.remote_traceback, service._passes_errors_through
         )
+        # The concurrency limit covers the whole service, whereas each endpoint has its own rate.
         load = ConcurrencyLimiter(service.name, clock) if service.adaptive_limit else None
         for endpoint in service._endpoints.values():
             if not only(service, endpoint):
                 continue
-            runner = application if is_async(endpoint.handler) else threads
-            if service._is_reserved:
-                runner = HandlerRunner(SameLoopAdapter(), None)
             limiter = None
             if endpoint.limit is not None:
-                count = partial(instances, service.name)
-                limiter = RateLimiter(endpoint.name, endpoint.limit, count, clock, observe)
-            is_keyed = endpoint.limit is not None and endpoint.limit.key is not None
-            handler: Handler = _EndpointServer(
+                count_instances = partial(instances, service.name)
+                limiter = RateLimiter(
+                    endpoint.name, endpoint.limit, count_instances, clock, observe
+                )
+            server = _EndpointServer(
                 endpoint,
-                runner,
+                _runner_for(service, endpoint, application, threads),
                 node=application.node,
                 boundary=boundary,
                 middleware=middleware,
                 scheduler=clock,
                 idle=settings.idle,
                 access=access,
-                keyed_limiter=limiter if is_keyed else None,
-                keyed_load=load if is_keyed else None,
-            ).respond
-            if load is not None and not is_keyed:
-                handler = load.protect(handler)
-            if limiter is not None and not is_keyed:
-                handler = limiter.protect(handler)
-            bound[endpoint.name] = handler
-    return bound
+                limiter=limiter,
+                load=load,
+            )
+            handlers[endpoint.name] = server.limited_handler()
+    return handlers
+
+
+def _runner_for(
+    service: Service, endpoint: Endpoint, application: HandlerRunner, threads: HandlerRunner
+) -> HandlerRunner:
+    if service._is_reserved:  # Built-in handlers run in the node's own thread.
+        return HandlerRunner(SameLoopAdapter(), None)
+    return application if is_async(endpoint.handler) else threads
 
 
 class _EndpointServer:
@@ -234,10 +237,8 @@ class _EndpointServer:
     Args:
         node: The object that `current_node()` returns inside middleware.
         idle: Seconds for which a stream may wait for its next item.
-        keyed_limiter: The endpoint's rate limiter, if it has keys. Unlike other limits, it applies
-            after authorization, so that a denied call can't use up someone else's allowance.
-        keyed_load: The service's concurrency limiter, if the endpoint has a keyed rate limit. It
-            applies after that limit, so that one key's waiting calls can't crowd out the others.
+        limiter: The endpoint's rate limiter, if it has one.
+        load: The service's concurrency limiter, if it has one.
     """
 
     def __init__(
@@ -251,8 +252,8 @@ class _EndpointServer:
         scheduler: Scheduler,
         idle: float,
         access: Authorizer,
-        keyed_limiter: RateLimiter | None,
-        keyed_load: ConcurrencyLimiter | None,
+        limiter: RateLimiter | None,
+        load: ConcurrencyLimiter | None,
     ) -> None:
         self._endpoint = endpoint
         self._name = endpoint.name
@@ -261,55 +262,74 @@ class _EndpointServer:
         self._scheduler = scheduler
         self._idle = idle
         self._access = access
-        self._keyed_limiter = keyed_limiter
-        self._keyed_load = keyed_load
+        self._limiter = limiter
+        self._load = load
+        self._has_keyed_limit = endpoint.limit is not None and endpoint.limit.key is not None
+        self._needs_steps = bool(middleware) or self._has_keyed_limit
         self._has_streams = endpoint.has_streams
         self._chain = compose(middleware, self._innermost) if middleware else None
         self._outer_node = node if middleware else runner.node
         # A task's attempt has a scope of its own, and microos's own services have no node.
         is_isolated = not endpoint.is_task and runner.node is not None
         self._sentry_scope = partial(sentry.isolated, endpoint.name) if is_isolated else nullcontext
+        self._adapt_steps(endpoint, runner)
 
-        is_coroutine = is_async(endpoint.handler)
+    def _adapt_steps(self, endpoint: Endpoint, runner: HandlerRunner) -> None:
+        """Make the steps that run application code callable from the thread that receives calls."""
+        steps = _ASYNC_STEPS if is_async(endpoint.handler) else _BLOCKING_STEPS
         # The worker limits the number of tasks, so they neither wait for nor use up the threads of
         # calls.
         adapt = partial(runner.adapter.adapt, is_handler=not endpoint.is_task)
         invoke: Callable[..., Any] = endpoint.invoke
         if endpoint.yields:
-            invoke = partial(_send_async_items if is_coroutine else _send_items, invoke)
+            invoke = partial(steps.send_items, invoke)
         self._handler = adapt(runner.decorated(invoke), has_streams=self._has_streams)
-        self._decode = adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
-        keyed = partial(_keyed_async if is_coroutine else _keyed, endpoint)
-        self._decode_keyed = runner.adapter.adapt(keyed)
-        serve = partial(_serve_async if is_coroutine else _serve, endpoint)
-        self._serve = adapt(runner.decorated(serve))
+        self._decode = adapt(partial(steps.decode, endpoint))
+        self._decode_keyed = runner.adapter.adapt(partial(steps.decode_keyed, endpoint))
+        self._serve = adapt(runner.decorated(partial(steps.serve, endpoint)))
         """Decodes, runs the handler and encodes, in a single hop to the application's thread."""
-        self._needs_steps = bool(middleware) or keyed_limiter is not None
+
+    def limited_handler(self) -> Handler:
+        """Return `respond`, wrapped in the limits that apply before a call is authorized."""
+        handler: Handler = self.respond
+        if self._has_keyed_limit:
+            return handler  # `_run_in_steps` applies both limits.
+        if self._load is not None:
+            handler = self._load.protect(handler)
+        # The rate limit is outermost, so that a call that waits for its turn doesn't count as load.
+        if self._limiter is not None:
+            handler = self._limiter.protect(handler)
+        return handler
 
     async def respond(self, incoming: IncomingCall) -> bytes | HandlerResponse:
         """Authorize a call, run its handler, and return the encoded result."""
+        # Every call passes through here, so the cases that need no `_admit` are decided inline.
         access = self._access
         identity = None
         if token := incoming.token:
-            # Fast path: the same caller was admitted before, and its token is still valid.
+            # The same caller may have been admitted before, with a token that is still valid.
             identity = access.admitted.get((self._name, incoming.caller, incoming.source, token))
             must_check = identity is None or access.authority.cached_identity(token) is not identity
         else:
+            # An anonymous call needs no check if we know that nothing could deny it.
             needs_scope = self._endpoint.scope is not None
             must_check = needs_scope or access.mode != "off" or not access.is_known
         if must_check and not incoming.is_own:
             identity = await self._admit(incoming)
         if incoming.flags & COMMAND and incoming.source:
             self._check_command(identity)
+
+        metadata = Metadata(incoming.metadata) if incoming.metadata else NO_METADATA
+        reply_metadata: dict[str, str] = {}
         call = Call(
-            incoming.source,
+            incoming.source,  # `Call.caller` is the calling service,
             incoming.deadline,
-            Metadata(incoming.metadata) if incoming.metadata else NO_METADATA,
+            metadata,
             incoming.attempt,
             self._name,
-            {},
+            reply_metadata,
             identity,
-            incoming.caller,
+            incoming.caller,  # and `Call.node` is the calling node.
         )
         with call_context(self._outer_node, call), self._sentry_scope():
             try:
@@ -321,9 +341,10 @@ class _EndpointServer:
                 else:
                     body = await self._serve(incoming)
             except BaseException as error:
+                # `to_failure` re-raises the call's cancellation, which is no failure to report.
                 cause = error if isinstance(error, Exception) else self._runner.to_failure(error)
                 raise await self._report(cause)  # noqa: B904 - it has its cause
-        return HandlerResponse(body, call.reply_metadata) if call.reply_metadata else body
+        return HandlerResponse(body, reply_metadata) if reply_metadata else body
 
     async def _report(self, cause: Exception | SystemExit) -> MicroosError:
         """Report a handler's exception, and return the error for the caller."""
@@ -332,6 +353,8 @@ class _EndpointServer:
         is_for_caller = failure is unwrap_group(cause)
         if not is_for_caller and not self._endpoint.is_task and sentry.is_active():
             await sentry.report(self._name, unwrap_group(cause), _sentry_tags(failure))
+        # Serializing the application's own error classes can run its code, so it happens in the
+        # handler's thread.
         if has_application_errors(failure):
             await self._runner.adapter.run_function(partial(capture, failure))
         if failure.reason == "handler":
@@ -380,8 +403,11 @@ class _EndpointServer:
                 denial = error
                 abort()
 
-        left = inf if identity is None else identity.expires + LEEWAY - scheduler.wall()
-        with scheduler.timeout_at(scheduler.now() + left) as scope:
+        # Three things cancel the scope: its deadline when the token expires, `reauthorize` when
+        # the rules change, and `abort` when the token is revoked. The last two are called in the
+        # node's thread, which may not be this one.
+        valid_for = inf if identity is None else identity.expires + LEEWAY - scheduler.wall()
+        with scheduler.timeout_at(scheduler.now() + valid_for) as scope:
             abort = partial(scheduler.call_threadsafe, scope.cancel)
             access.stream_checks[reauthorize] = None
             try:
@@ -394,6 +420,7 @@ class _EndpointServer:
             finally:
                 del access.stream_checks[reauthorize]
                 access.streams.pop(abort, None)
+        # We only get here if the scope was cancelled or the token was no longer valid.
         raise mark_as_request_error(denial)
 
     async def _is_valid(self, token: str, incoming: IncomingCall) -> bool:
@@ -406,28 +433,38 @@ class _EndpointServer:
     # Calls that use streams, middleware or a keyed rate limit take one step at a time.
 
     async def _run_in_steps(self, call: Call, incoming: IncomingCall) -> bytes:
-        if self._keyed_limiter is None:
+        if not self._has_keyed_limit:
             return await self._run_decoded(call, await self._decode(incoming), incoming)
-        load = self._keyed_load
+        # Unlike other limits, a keyed one applies after authorization, so that a denied call can't
+        # use up someone else's allowance. The concurrency limit comes after it, so that one key's
+        # waiting calls can't crowd out the others.
+        assert self._limiter is not None
+        load = self._load
         if load is not None:
             load.check(incoming)  # Shed the call before it uses up its key's allowance.
-        arguments = await self._decode_within_limit(self._keyed_limiter, call, incoming)
-        rest = partial(self._run_decoded, call, arguments)
-        return await (rest(incoming) if load is None else load.run(incoming, rest))
+        arguments = await self._decode_within_limit(self._limiter, call, incoming)
+        if load is None:
+            return await self._run_decoded(call, arguments, incoming)
+        return await load.run(incoming, partial(self._run_decoded, call, arguments))
 
     async def _decode_within_limit(
         self, limiter: RateLimiter, call: Call, incoming: IncomingCall
     ) -> tuple[Any, ...]:
         """Apply a keyed rate limit, before decoding the arguments if the key doesn't need them."""
+        arguments: tuple[Any, ...]
+        key: object
         if self._endpoint.rate_key is not None:
-            keyed: tuple[int, tuple[Any, ...]] = await self._decode_keyed(incoming)
-            key, decoded = keyed
+            key, arguments = await self._decode_keyed(incoming)
             await limiter.admit(key, call.deadline)
-            return decoded
+            return arguments
         assert self._endpoint.limit is not None
-        keys = {BY_SERVICE: call.caller, BY_ACCOUNT: call.identity and call.identity.name}
-        await limiter.admit(keys[str(self._endpoint.limit.key)], call.deadline)
-        arguments: tuple[Any, ...] = await self._decode(incoming)
+        if self._endpoint.limit.key == BY_SERVICE:
+            key = call.caller
+        else:
+            # The limit is by account, and all anonymous callers share one allowance.
+            key = None if call.identity is None else call.identity.name
+        await limiter.admit(key, call.deadline)
+        arguments = await self._decode(incoming)
         return arguments
 
     async def _run_decoded(
@@ -441,6 +478,7 @@ class _EndpointServer:
         function = self._handler
         if streams is not None and endpoint.yields:
             function = _stream_results(endpoint, function, adapter, streams.results, is_json)
+
         index = endpoint.stream_index
         if streams is None or index is None:
             value = await self._run(call, arguments, function)
@@ -454,13 +492,16 @@ class _EndpointServer:
                 decode=endpoint.decode_item,
             )
             streams.connect(receiver)
+            # The stream isn't part of the request body, so it has to be put in its place.
             arguments = (*arguments[:index], receiver, *arguments[index:])
             try:
                 value = await self._run(call, arguments, function)
             finally:
                 receiver.end()
+
         if endpoint.yields:
-            return b""
+            return b""  # The items have been sent, and a stream has no final result.
+        # Encoding can run application code, such as a property of the returned object.
         body: bytes = await adapter.run_function(partial(endpoint.result, value, is_json=is_json))
         return body
 
@@ -470,8 +511,11 @@ class _EndpointServer:
             return function(*arguments)
         keywords = {}
         if keyword_only := self._endpoint.keyword_only:
-            keywords = dict(zip(keyword_only, arguments[-len(keyword_only) :], strict=True))
-            arguments = arguments[: -len(keyword_only)]
+            # Their values are the last arguments, but middleware sees them by name. `_innermost`
+            # puts them back.
+            split = -len(keyword_only)
+            keywords = dict(zip(keyword_only, arguments[split:], strict=True))
+            arguments = arguments[:split]
         handler_call = HandlerCall(
             self._name,
             arguments,
@@ -507,6 +551,7 @@ class _EndpointServer:
                     f"middleware may only replace the values in call.keywords; expected the names "
                     f"{list(keyword_only)}, got {list(call.keywords)}"
                 )
+            # `Endpoint.invoke` takes these values last, in the order of their parameters.
             values = (*values, *map(call.keywords.__getitem__, keyword_only))
         with call_context(self._runner.node, current):
             return await call._run(*values)
@@ -524,7 +569,8 @@ async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
     An `UnavailableError` that middleware raises before the handler starts is passed to the caller
     unchanged, so that the call can be retried on another instance.
     """
-    handler, has_started = call._run, False
+    handler = call._run
+    has_started = False
 
     def start(*arguments: Any) -> Awaitable[Any]:
         nonlocal has_started
@@ -572,8 +618,14 @@ def _bind_function(
 
     async def run(*arguments: Any) -> Any:
         # Make `current_node()` available, and propagate the timeout to nested calls.
-        name, deadline = f"{declared.service}.{declared.name}", clock.now() + declared.timeout
-        with call_context(runner.node, Call("", deadline, NO_METADATA, 1, name)):
+        call = Call(
+            caller="",
+            deadline=clock.now() + declared.timeout,
+            metadata=NO_METADATA,
+            attempt=1,
+            endpoint=f"{declared.service}.{declared.name}",
+        )
+        with call_context(runner.node, call):
             return await function(*arguments)
 
     return lambda *arguments: in_context(activity_context(), run(*arguments))
@@ -630,6 +682,19 @@ def _send_items(
             send(value)
 
 
+class _Steps(NamedTuple):
+    """The variants of those functions for one kind of handler."""
+
+    serve: Callable[..., Any]
+    decode: Callable[..., Any]
+    decode_keyed: Callable[..., Any]
+    send_items: Callable[..., Any]
+
+
+_ASYNC_STEPS = _Steps(_serve_async, _arguments_async, _keyed_async, _send_async_items)
+_BLOCKING_STEPS = _Steps(_serve, _arguments, _keyed, _send_items)
+
+
 def _stream_results(
     endpoint: Endpoint, send_all: Function, adapter: Adapter, results: ItemSender, is_json: bool
 ) -> Function:
@@ -638,13 +703,19 @@ def _stream_results(
     Args:
         send_all: Calls its first argument with each value that the generator yields.
     """
-
-    wait_for_room, post = adapter.callback(results.wait_for_room), adapter.post
+    wait_for_room = adapter.callback(results.wait_for_room)
+    post = adapter.post
 
     def send(value: Any) -> Any:
         item = endpoint.result(value, is_json=is_json)
-        # Stream items must be valid MessagePack, so wrap JSON in a MessagePack binary value.
-        return None if results.offer(encode(item) if is_json else item, post) else wait_for_room()
+        if is_json:
+            # Stream items must be valid MessagePack, so wrap JSON in a MessagePack binary value.
+            item = encode(item)
+        has_room = results.offer(item, post)
+        if has_room:
+            return None
+        # This blocks a thread, whereas an async generator gets an awaitable.
+        return wait_for_room()
 
     async def run(*arguments: Any) -> None:
         failure: Exception | None = None
@@ -676,18 +747,25 @@ class _ErrorBoundary(NamedTuple):
     def error_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> MicroosError:
         """Convert a handler's exception into the error that its caller should receive."""
         unwrapped = unwrap_group(error)  # Nurseries wrap exceptions in groups.
-        if isinstance(unwrapped, MicroosError) and (
-            self.passes_errors_through or _is_for_caller(unwrapped)
-        ):
+        if isinstance(unwrapped, MicroosError) and self._may_send_unchanged(unwrapped):
             return unwrapped
         failure = self.remote_error(called, error)
         failure.__cause__ = _microos_error_in(error) or error
         failure.__context__ = error  # A task's worker takes the original exception from here.
         return failure
 
+    def _may_send_unchanged(self, error: MicroosError) -> bool:
+        """Return whether an error describes the caller's own request, rather than a nested one."""
+        if self.passes_errors_through or origin_of(error) == "request":
+            return True
+        if not isinstance(error, RejectedError):
+            return False
+        return origin_of(error) == "application" or is_application_error(error)
+
     def remote_error(self, called: Endpoint, error: Exception | SystemExit) -> RemoteError:
         """Log a handler's exception, and return a `RemoteError` with the same ID."""
-        id, endpoint = self.entropy(ID_BYTES).hex(), called.name
+        id = self.entropy(ID_BYTES).hex()
+        endpoint = called.name
         cause = unwrap_group(error)
         text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
         frames = called.format_traceback(error)
@@ -709,14 +787,6 @@ class _ErrorBoundary(NamedTuple):
         if self.remote_traceback:
             facts["traceback"] = frames
         return RemoteError(f"{endpoint}: the handler raised {text}", reason="handler", **facts)
-
-
-def _is_for_caller(error: MicroosError) -> bool:
-    """Return whether an error concerns the request itself and can reach the caller unchanged."""
-    return origin_of(error) == "request" or (
-        isinstance(error, RejectedError)
-        and (origin_of(error) == "application" or is_application_error(error))
-    )
 
 
 def _microos_error_in(error: BaseException) -> MicroosError | None:

@@ -3,6 +3,7 @@
 | Where | Modules |
 |---|---|
 | The application | `_tasks.py` enqueues, `_function.py` declares, `_current.py` serves a task |
+| Whoever has a task's ID | `_handle.py` reads its state and its result, and changes it |
 | Every node | `_store.py` submits and looks up, `_results.py` waits, `_inspector.py` lists |
 | The Raft log | `_state_machine.py`, with `_table.py`, `_worker_table.py` and `_dependencies.py` |
 | The leader | `_timer.py` reports the time, `_delayed_events.py` publishes |
@@ -16,8 +17,9 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.task._current import CurrentTask, RetryLater, current_task
+    from microos.task._handle import TaskHandle
     from microos.task._record import TaskAttempt, TaskDetails, TaskState, TaskStatus
-    from microos.task._tasks import TaskEnqueuer, TaskHandle, Tasks
+    from microos.task._tasks import TaskEnqueuer, Tasks
 
 __all__ = [
     "CurrentTask",

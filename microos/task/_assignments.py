@@ -84,6 +84,8 @@ class AssignmentFeed:
             self._store.kernel.access.reject("task worker", "it belongs to another node")
 
     def _has_reached(self, request: PollAssignments) -> bool:
+        # A worker that sends no position has registered or paused since its last response, and only
+        # a read barrier ensures that this member knows of that.
         return 0 < request.position <= self._applied()
 
     def _applied(self) -> int:
@@ -98,6 +100,7 @@ class AssignmentFeed:
         return self._collect(request)
 
     def _collect(self, request: PollAssignments) -> WorkerNews:
+        """Return the worker's attempts that it hasn't accepted, and those that it has to stop."""
         worker = self._state_machine.workers.state.workers.get(request.session)
         if worker is None:
             return WorkerNews(is_registered=False)
@@ -109,6 +112,8 @@ class AssignmentFeed:
                     name = attempt.function.name
                     news.cancelled.append(Assignment(id_of(attempt.key), name, fence))
             elif fence > request.accepted and size < RESPONSE_BYTES:
+                # The worker acknowledges only its highest fencing number, so it would never hear of
+                # an attempt that was skipped. A full response therefore omits all later ones too.
                 task = self._state_machine.tasks[attempt.key]
                 size += len(task.payload)
                 assignment = Assignment(

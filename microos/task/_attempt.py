@@ -142,24 +142,30 @@ class LocalAttempt:
             return await report_failure(self._assignment, await self._run())
 
     async def _run(self) -> AttemptEnd:
+        """Run the function until it ends, times out or is stopped, and wait for it to exit."""
         clock = self._clock
         timeout_at = clock.now() + self._timeout
-        error: MicroosError | None = None
-        activity = Activity()
         cancel_alarm = None
         if self.is_blocking and timeout_at < inf:
             cancel_alarm = clock.call_at(timeout_at, self._listener.on_overdue)
         # A thread's late success counts, so its calls must keep working after the timeout.
         deadline = inf if self.is_blocking else timeout_at
+
+        error: MicroosError | None = None
+        activity = Activity()
         token = running_attempt.set(self)
         try:
             with activity, clock.timeout_at(deadline) as self._scope:
+                # The result doesn't come back this way, but through `note_result`.
                 await self._function.handler(self._incoming_call(deadline))
         except MicroosError as raised:
             error = raised
         finally:
             running_attempt.reset(token)
-        if self._result is None and error is None:
+
+        # Cancelling the scope only ends our wait. The function may live on in another thread.
+        may_be_running = self._result is None and error is None
+        if may_be_running:
             await self._wait_exited(activity)
         if cancel_alarm is not None:
             cancel_alarm()
@@ -179,12 +185,12 @@ class LocalAttempt:
     def _incoming_call(self, deadline: float) -> IncomingCall:
         assignment = self._assignment
         return IncomingCall(
-            assignment.name,
-            assignment.arguments,
-            self._kernel.node_id,
-            deadline,
-            assignment.attempt,
-            NO_METADATA,
+            endpoint=assignment.name,
+            body=assignment.arguments,
+            caller=self._kernel.node_id,
+            deadline=deadline,
+            attempt=assignment.attempt,
+            metadata=NO_METADATA,
             span=assignment.span,
             is_own=True,
             on_start=self._note_start,
@@ -192,13 +198,17 @@ class LocalAttempt:
         )
 
     def _conclude(self, error: MicroosError | None) -> AttemptEnd:
-        if error is None and self._result is not None:
-            return self._success(*self._result)
-        if error is None and self._has_returned:
-            problem = "the attempt ended before its return value was encoded"
-            return AttemptEnd(AttemptOutcome("succeeded", problem))
-        if error is None and not self._has_started:
-            return AttemptEnd(AttemptOutcome("unstarted"))
+        """Work out how the attempt ended, given the handler's error if it raised one."""
+        if error is None:
+            # A function that has returned has had its effect and must not run again, so a success
+            # takes precedence over a stop or a timeout that came just afterward.
+            if self._result is not None:
+                return self._success(*self._result)
+            if self._has_returned:
+                problem = "the attempt ended before its return value was encoded"
+                return AttemptEnd(AttemptOutcome("succeeded", problem))
+            if not self._has_started:
+                return AttemptEnd(AttemptOutcome("unstarted"))
         if self._stop_reason:
             return AttemptEnd(AttemptOutcome("interrupted", self._stop_reason))
         if error is None:
@@ -213,25 +223,30 @@ class LocalAttempt:
 
     def _failure(self, error: MicroosError) -> AttemptEnd:
         """Classify the error that a call's caller would have received."""
-        if isinstance(error, RejectedError) and origin_of(error) == "request":
+        has_invalid_arguments = isinstance(error, RejectedError) and origin_of(error) == "request"
+        if has_invalid_arguments:
             error.args = (
                 f"{error}; the task was enqueued for a different signature, and is kept until you "
                 "retry it with a compatible function or delete it",
             )
-            return AttemptEnd(AttemptOutcome("mismatched", _excerpt(error), _pack(error)))
+            problem = safe_excerpt(error, limits.HANDLER_ERROR_LENGTH)
+            return AttemptEnd(AttemptOutcome("mismatched", problem, _pack(error)))
+
+        # The handler wraps the function's exception in a `RemoteError`, and keeps the original as
+        # its context. The wrapper is for `TaskHandle.result`, and the original is for the log.
         raised: BaseException = error
         if isinstance(error, RemoteError) and error.__context__ is not None:
             raised = error.__context__
-        if isinstance(request := unwrap_group(raised), RetryLater):
-            outcome = AttemptOutcome(
-                "failed", f"RetryLater: {_excerpt(request, 500)}", _pack(error)
-            )
-            return AttemptEnd(outcome, retry_delay=request.delay)
+        cause = unwrap_group(raised)
+        if isinstance(cause, RetryLater):
+            problem = f"RetryLater: {safe_excerpt(cause, 500)}"
+            outcome = AttemptOutcome("failed", problem, _pack(error))
+            return AttemptEnd(outcome, retry_delay=cause.delay)
         outcome = AttemptOutcome(
-            "rejected" if isinstance(error, RejectedError) else "failed",
-            describe_error(unwrap_group(raised), limits.HANDLER_ERROR_LENGTH),
-            _pack(error),
-            self._function.endpoint.format_traceback(raised),
+            kind="rejected" if isinstance(error, RejectedError) else "failed",
+            error=describe_error(cause, limits.HANDLER_ERROR_LENGTH),
+            data=_pack(error),
+            traceback=self._function.endpoint.format_traceback(raised),
         )
         return AttemptEnd(outcome, raised)
 
@@ -268,10 +283,6 @@ def timed_out(function: BoundTask, action: str) -> AttemptEnd:
     )
     error = RemoteError(f"{function.endpoint.name}: {problem}", reason="timeout")
     return AttemptEnd(AttemptOutcome("failed", problem, _pack(error)))
-
-
-def _excerpt(error: BaseException, length: int = limits.HANDLER_ERROR_LENGTH) -> str:
-    return safe_excerpt(error, length)
 
 
 def _pack(error: MicroosError) -> bytes:

@@ -62,6 +62,7 @@ class CronSchedule:
         require_seconds("catch_up", catch_up)
         if overlap not in ("skip", "allow"):
             raise ValueError(f'{service}: overlap must be "skip" or "allow", got {overlap!r}')
+        # The comparison is negated so that it rejects NaN too.
         if not catch_up >= CATCH_UP_MIN:
             raise ValueError(
                 f"{service}: catch_up must be at least {CATCH_UP_MIN:g} seconds, got {catch_up}"
@@ -73,10 +74,11 @@ class CronSchedule:
             )
         expression = NICKNAMES.get(expression, expression)
         try:
-            CronExpression(expression, timezone)
+            CronExpression(expression, timezone)  # Only to validate them.
         except ValueError as error:
             raise ValueError(f"{service}: {error}") from None
-        self.expression, self.timezone = expression, timezone
+        self.expression = expression
+        self.timezone = timezone
         self.overlap: Literal["skip", "allow"] = overlap
         self.catch_up = float(catch_up)
 
@@ -103,6 +105,7 @@ class CronExpression:
                 f"unknown time zone {timezone!r}; expected an IANA name such as 'Europe/Berlin'"
             ) from None
         try:
+            # An expression can be well formed and yet never match, so look for a first match.
             next(CronSim(expression, self._local_time(Y2K)))
         except (CronSimError, StopIteration) as error:
             raise ValueError(
@@ -110,6 +113,7 @@ class CronExpression:
                 "; expected 'MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK', such as '0 3 * * *'"
             ) from None
         self._matches_after = partial(CronSim, expression)
+        # Count from the end, because there may be a field for the second in front.
         minute, hour = expression.split()[-5:-3]
         self._is_fixed_time = not (minute.startswith("*") or hour.startswith("*"))
 
@@ -121,8 +125,9 @@ class CronExpression:
         if self._is_fixed_time:
             return tick
         # If the clocks are about to go back, earlier local times will occur again.
-        repeated = self._instant(local, fold=1) - after
-        return min(tick, self._search(after, add_seconds(local, -repeated), fold=1))
+        setback = self._instant(local, fold=1) - after
+        repeated_tick = self._search(after, add_seconds(local, -setback), fold=1)
+        return min(tick, repeated_tick)
 
     def ticks(self, after: float, until: float) -> Iterator[float]:
         """Yield the ticks that are later than `after`, up to and including `until`."""
@@ -137,10 +142,19 @@ class CronExpression:
         return float(seconds[index]) if index else None
 
     def _search(self, after: float, start: LocalTime, fold: int) -> float:
+        """Return the first tick after `after`, among the local times that match after `start`.
+
+        `fold` chooses between the two instants of a repeated local time, as in PEP 495.
+        """
         for local in self._matches_after(start):
-            while self._is_fixed_time and self._is_skipped(local):
-                local = add_seconds(local.replace(second=0), 60)
-            if not self._is_skipped(local) and (tick := self._instant(local, fold)) > after:
+            if self._is_fixed_time:
+                # A skipped time moves to the first minute after the clocks have jumped.
+                while self._is_skipped(local):
+                    local = add_seconds(local.replace(second=0), 60)
+            elif self._is_skipped(local):
+                continue
+            tick = self._instant(local, fold)
+            if tick > after:
                 return tick
         return math.inf
 

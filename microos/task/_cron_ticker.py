@@ -33,7 +33,7 @@ from microos.task._commands import Verdict
 from microos.task._cron import CronExpression, CronSchedule
 from microos.task._function import takes_tick
 from microos.task._inspector import TaskInspector
-from microos.task._record import TIME_MAX
+from microos.task._record import TIME_MAX, service_of
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
 from microos.task._state_machine import TaskStateMachine
 
@@ -43,6 +43,9 @@ RETRY_BACKOFF = Backoff(0.1, 5.0)
 
 SILENT_FAILURES = 3
 """The number of consecutive failures that an ordinary Raft election may cause."""
+
+TIMER_MIN = 0.001
+"""The shortest sleep in seconds. One below the clock's resolution would never advance it."""
 
 TIMER_MAX = 60.0
 """The longest sleep in seconds, because the timer misses clock steps and a laptop's sleep."""
@@ -59,9 +62,10 @@ def schedule_tasks(
 ) -> list[BoundLeaderTask]:
     """Return a leader task for each schedule, so that one node at a time runs it."""
     tasks: list[BoundLeaderTask] = []
-    for endpoint, each in declared:
-        run = _Ticker(inspector, endpoint, _spec_of(each)).run
-        tasks.append((LeaderTask(endpoint.name.rpartition(".")[0], endpoint.function, run), run))
+    for endpoint, schedule in declared:
+        run = _Ticker(inspector, endpoint, _spec_of(schedule)).run
+        task = LeaderTask(service_of(endpoint.name), endpoint.function, run)
+        tasks.append((task, run))
     return tasks
 
 
@@ -70,11 +74,11 @@ async def wait_in_force(
 ) -> None:
     """Wait until these declarations are the stored ones, so that every later tick counts."""
     clock = inspector.kernel.runtime.clock
-    for endpoint, each in declared:
+    for endpoint, schedule in declared:
         while True:
             with suppress(UnavailableError, UncertainError):
                 stored = (await inspector.read_schedule(endpoint.name, TIMEOUT)).schedule
-                if stored and stored.spec == _spec_of(each):
+                if stored and stored.spec == _spec_of(schedule):
                     break
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
 
@@ -100,20 +104,10 @@ class _Ticker:
         failures = 0
         while True:
             try:
-                with self._kernel.telemetry.recorder.span(INTERNAL, "task.cron"):
-                    reading = await self._inspector.read_schedule(self._name, TIMEOUT)
-                read_at, stored, now = self._clock.now(), reading.schedule, reading.now
-                # If the lease outlived the read, the command can't overwrite a successor's.
-                lease.check()
-                if stored and stored.cursor > now + CLOCK_CORRECTION:
-                    await self._advance(stored, now)
-                elif not stored or stored.spec != self._spec or stored.next_tick <= now:
-                    await self._advance(stored, max(now, stored.cursor if stored else 0.0))
-                else:
-                    await self._sleep_until(read_at + max(stored.next_tick - now, 0.001))
+                await self._advance_or_sleep(lease)
                 failures = 0
             except (UnavailableError, UncertainError, LimitError) as error:
-                if failures == SILENT_FAILURES:
+                if failures == SILENT_FAILURES:  # Warn only once in each outage.
                     log_event(
                         self._kernel.runtime.observe,
                         "warning",
@@ -124,6 +118,26 @@ class _Ticker:
                 await self._sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
                 failures += 1
 
+    async def _advance_or_sleep(self, lease: Lease) -> None:
+        """Bring the stored schedule up to date or, if it already is, wait for its next tick."""
+        with self._kernel.telemetry.recorder.span(INTERNAL, "task.cron"):
+            reading = await self._inspector.read_schedule(self._name, TIMEOUT)
+        read_at = self._clock.now()
+        stored = reading.schedule
+        now = reading.now  # This node's own wall clock may be wrong.
+        # If the lease outlived the read, the command can't overwrite a successor's.
+        lease.check()
+        if stored is None:
+            await self._advance(None, max(now, 0.0))
+        elif stored.cursor > now + CLOCK_CORRECTION:
+            # The clock has been corrected, which is the only reason to move the cursor back.
+            await self._advance(stored, now)
+        elif stored.spec != self._spec or stored.next_tick <= now:
+            # A clock that is slightly behind must not rewind the cursor, or a tick could repeat.
+            await self._advance(stored, max(now, stored.cursor))
+        else:
+            await self._sleep_until(read_at + max(stored.next_tick - now, TIMER_MIN))
+
     async def _sleep_until(self, at: float) -> None:
         """Sleep until either the monotonic clock or the wall clock says that it is time."""
         clock = self._clock
@@ -133,18 +147,33 @@ class _Ticker:
             await clock.sleep_until(min(at, clock.now() + TIMER_MAX))
 
     async def _advance(self, stored: ScheduleRecord | None, now: float) -> None:
-        tick, missed = self._settle(stored, now) if stored else (None, 0)
-        next_tick = min(self._expression.next_tick(now), TIME_MAX - 1)
+        """Move the cursor to `now`, and enqueue the latest tick that it passes, if any."""
+        expected_cursor = None
+        tick = None
+        missed = 0
+        if stored is not None:
+            expected_cursor = stored.cursor
+            tick, missed = self._settle(stored, now)
         command = AdvanceSchedule(
-            self._name, stored.cursor if stored else None, self._spec, now, next_tick, missed
+            name=self._name,
+            expected_cursor=expected_cursor,
+            spec=self._spec,
+            cursor=now,
+            next_tick=min(self._expression.next_tick(now), TIME_MAX - 1),
+            missed=missed,
         )
-        verdict = await (self._commit(command) if tick is None else self._enqueue(command, tick))
+        if tick is None:
+            verdict = await self._commit(command)
+        else:
+            verdict = await self._enqueue(command, tick)
+
         if verdict == "full":
             raise LimitError(
                 f"cannot run the schedule of {self._name}: its share of `task.quota` is used up, "
                 f"the service already has {limits.SERVICE_SCHEDULES_MAX} schedules, or the cluster "
                 f"has {limits.SCHEDULES_MAX}"
             )
+        # An ignored command found the cursor already moved, so these ticks weren't ours to skip.
         if missed and verdict != "ignored":
             self._warn(missed, "no instance of the service could enqueue them in time")
         if verdict == "overlapped":
@@ -153,12 +182,16 @@ class _Ticker:
     def _settle(self, stored: ScheduleRecord, now: float) -> tuple[float | None, int]:
         """Return the tick to run, if any, and the number of ticks that won't be run."""
         try:
+            # The ticks up to now belong to the stored declaration, even if ours replaces it.
             expression = CronExpression(stored.spec.expression, stored.spec.timezone)
         except ValueError:  # The previous instance had another time zone database.
             expression = self._expression
-        count = len([*islice(expression.ticks(stored.cursor, now), limits.CRON_MISSED_MAX)])
-        tick = expression.last_tick(max(stored.cursor, now - self._spec.catch_up), now)
-        return tick, count - (tick is not None)
+        passed = list(islice(expression.ticks(stored.cursor, now), limits.CRON_MISSED_MAX))
+        catch_up_from = max(stored.cursor, now - self._spec.catch_up)
+        tick = expression.last_tick(catch_up_from, now)
+        if tick is None:
+            return None, len(passed)
+        return tick, len(passed) - 1
 
     async def _enqueue(self, command: AdvanceSchedule, tick: float) -> Verdict:
         time = to_datetime(tick)
@@ -169,9 +202,8 @@ class _Ticker:
             return await self._commit(msgspec.structs.replace(command, run=run))
 
     async def _commit(self, command: AdvanceSchedule) -> Verdict:
-        return (
-            await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
-        ).verdicts[0]
+        result = await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
+        return result.verdicts[0]
 
     def _warn(self, count: int, reason: str) -> None:
         log_event(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
+from typing import NamedTuple
 
 import msgspec
 
@@ -38,8 +39,10 @@ REJECTED_DELAY = 5.0
 SHRINK_FACTOR = 8
 """A rejected batch is followed by an attempt to publish this many times fewer events."""
 
-_Events = list[tuple[str, TaskRecord]]
-"""Delayed events with their keys."""
+
+class _StoredEvent(NamedTuple):
+    key: str
+    record: TaskRecord
 
 
 class DelayedEvents:
@@ -59,28 +62,34 @@ class DelayedEvents:
         operations: list[DelayEvent] = []
         with self._kernel.telemetry.recorder.span("publish", topic) as span:
             for record in records:
-                ids.append(record.id or new_id(self._kernel))
-                event = msgspec.structs.replace(
-                    record, id=ids[-1], span=span.encode_event_context()
-                )
-                operations.append(DelayEvent(encode(event), due, bool(record.id)))
-            stored = 0
-            for part in in_batches(operations, lambda each: (each.record,)):
-                try:
-                    result = await self._store.submit(part, timeout)
-                    if "full" in result.verdicts:
-                        stored += result.verdicts.index("full")
-                        raise quota_error(f"cannot delay an event on {topic!r}", result.largest)
-                except MicroosError as error:
-                    if not stored:
-                        raise
-                    raise UncertainError(
-                        f"only the first {stored} of {len(records)} delayed events on {topic!r} "
-                        f"were acknowledged: {error}; republish the remaining events",
-                        stored=stored,
-                    ) from error
-                stored += len(part)
+                # Every event needs an ID, so that it is recognized if two leaders publish it.
+                id = record.id or new_id(self._kernel)
+                event = msgspec.structs.replace(record, id=id, span=span.encode_event_context())
+                ids.append(id)
+                operations.append(DelayEvent(encode(event), due, has_own_id=bool(record.id)))
+            await self._submit(topic, operations, timeout)
         return ids
+
+    async def _submit(self, topic: str, operations: list[DelayEvent], timeout: float) -> None:
+        """Commit the operations in order, in as many log entries as they need."""
+        stored = 0
+        for batch in in_batches(operations, lambda operation: (operation.record,)):
+            try:
+                result = await self._store.submit(batch, timeout)
+                if "full" in result.verdicts:
+                    # The state machine stores no event after the first one that doesn't fit.
+                    stored += result.verdicts.index("full")
+                    raise quota_error(f"cannot delay an event on {topic!r}", result.largest)
+            except MicroosError as error:
+                if not stored:
+                    raise
+                # The error itself may claim that the call had no effect, which is no longer true.
+                raise UncertainError(
+                    f"only the first {stored} of {len(operations)} delayed events on {topic!r} "
+                    f"were acknowledged: {error}; republish the remaining events",
+                    stored=stored,
+                ) from error
+            stored += len(batch)
 
 
 class DelayedEventPublisher:
@@ -96,11 +105,7 @@ class DelayedEventPublisher:
     async def run(self) -> None:
         failures = 0
         while True:
-            delay = inf
-            if self._kernel.log.leads():
-                delay = (
-                    first_time(self._store.state_machine.tasks.delayed_events) - self._clock.wall()
-                )
+            delay = self._delay()
             if delay > 0:
                 await sleep_until_changed(self._store, delay)
                 continue
@@ -109,46 +114,59 @@ class DelayedEventPublisher:
                     await self._publish_due()
                 failures = 0
             except MicroosError as error:
+                # A single failure, or one that comes with losing the leadership, is no stall.
                 if failures and self._kernel.log.leads():
                     self._warn(error)
                 await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
                 failures += 1
 
+    def _delay(self) -> float:
+        """Return the number of seconds until this node has an event to publish."""
+        if not self._kernel.log.leads():
+            return inf
+        next_due = first_time(self._store.state_machine.tasks.delayed_events)
+        return next_due - self._clock.wall()
+
     async def _publish_due(self) -> None:
+        """Publish one batch of due events, and record which of them were accepted."""
         # A leader that is still replaying the log would publish old events again.
         await self._kernel.log.barrier(timeout=TIMEOUT)
         table = self._store.state_machine.tasks
         keys = keys_until(table.delayed_events, self._clock.wall(), limits.EVENT_BATCH_SIZE)
-        due = ((key, table[key]) for key in keys)
-        batch = next(in_batches(due, lambda each: (each[1].payload,)), [])
+        due = (_StoredEvent(key, table[key]) for key in keys)
+        batch = next(in_batches(due, lambda event: (event.record.payload,)), [])
         published = await self._publish(batch)
         retry_at = self._clock.wall() + REJECTED_DELAY
-        rejected = sorted(dict(batch).keys() - dict(published).keys())
+        rejected = sorted({event.key for event in batch} - {event.key for event in published})
         command = SettleDelayedEvents(
-            published=tuple((key, event.serial) for key, event in published),
+            published=tuple((event.key, event.record.serial) for event in published),
             postponed=tuple((key, retry_at) for key in rejected),
         )
         await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
 
-    async def _publish(self, events: _Events) -> _Events:
+    async def _publish(self, events: list[_StoredEvent]) -> list[_StoredEvent]:
         """Publish as many of the events as the store accepts, and return those."""
         if not events:
             return []
-        records = [decode_record(event.payload) for _, event in events]
+        records = [decode_record(event.record.payload) for event in events]
         topics = list(dict.fromkeys(record.topic for record in records))
         try:
             await self._writer.append(topics[0], records, TIMEOUT, is_republished=True)
             return events
         except (RejectedError, OverloadedError) as error:
             self._warn(error)
+
+        if len(events) == 1:
+            return []
         if len(topics) == 1:
             # The batch as a whole may be larger than the topic's quota will ever allow.
-            count = max(1, len(events) // SHRINK_FACTOR) if len(events) > 1 else 0
+            count = max(1, len(events) // SHRINK_FACTOR)
             return await self._publish(events[:count])
         # One topic's quota must not hold back the others.
-        published: _Events = []
+        published: list[_StoredEvent] = []
         for topic in topics:
-            published += await self._publish([each for each in events if each[1].name == topic])
+            topic_events = [event for event in events if event.record.name == topic]
+            published += await self._publish(topic_events)
         return published
 
     def _warn(self, error: MicroosError) -> None:

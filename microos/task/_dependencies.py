@@ -66,6 +66,8 @@ class Dependencies:
         return False
 
     def succeeded(self, dependency: str) -> None:
+        # The order of a set differs between processes, but all replicas must release in the same
+        # one.
         for key in sorted(self.dependents.pop(dependency, ())):
             unmet = self.state.unmet[key]
             del unmet[dependency]

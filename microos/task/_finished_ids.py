@@ -47,7 +47,9 @@ class FinishedIds:
         stored = sum(map(len, state.buckets.values()))
         if stored != len(self) * _entry.size or len(state.names) != len(state.uses):
             raise RemoteProtocolError("malformed table of finished tasks: the sizes don't match")
-        self.numbers = {name: n for n, name in enumerate(state.names) if state.uses[n]}
+        self.numbers = {
+            name: number for number, name in enumerate(state.names) if state.uses[number]
+        }
         """The number of each function that has entries."""
 
     def __len__(self) -> int:
@@ -55,10 +57,11 @@ class FinishedIds:
 
     def find(self, key: str) -> tuple[str, bool] | None:
         """Return a task's function and whether it succeeded, or None if it is unknown."""
-        found = self._locate(key)
-        if found is None:
+        location = self._locate(key)
+        if location is None:
             return None
-        _, number, has_succeeded, _ = _entry.unpack_from(*found)
+        bucket, offset = location
+        _, number, has_succeeded, _ = _entry.unpack_from(bucket, offset)
         return self.state.names[number], has_succeeded
 
     def add(self, key: str, name: str, has_succeeded: bool, time: float) -> bool:
@@ -76,8 +79,8 @@ class FinishedIds:
 
     def erase(self, key: str) -> None:
         """Make a key unknown. Its entry keeps its place, because `order` counts on it."""
-        if (found := self._locate(key)) is not None:
-            bucket, offset = found
+        if (location := self._locate(key)) is not None:
+            bucket, offset = location
             bucket[offset : offset + DIGEST_SIZE] = bytes(DIGEST_SIZE)
 
     @property
@@ -86,14 +89,15 @@ class FinishedIds:
         if not self.state.order:
             return inf
         (bucket_number,) = _bucket_number.unpack_from(self.state.order)
-        return float(_entry.unpack_from(self.state.buckets[bucket_number])[3])
+        *_, finished_at = _entry.unpack_from(self.state.buckets[bucket_number])
+        return float(finished_at)
 
     def remove_oldest(self) -> None:
         state = self.state
         (bucket_number,) = _bucket_number.unpack_from(state.order)
         del state.order[: _bucket_number.size]
         bucket = state.buckets[bucket_number]
-        number = _entry.unpack_from(bucket)[1]
+        _, number, _, _ = _entry.unpack_from(bucket)
         del bucket[: _entry.size]
         if not bucket:
             del state.buckets[bucket_number]
@@ -102,6 +106,7 @@ class FinishedIds:
             del self.numbers[state.names[number]]
 
     def _number_for(self, name: str) -> int | None:
+        """Return a function's number, assigning it the lowest unused one if it has none."""
         state = self.state
         if name in self.numbers:
             return self.numbers[name]

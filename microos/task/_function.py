@@ -80,7 +80,8 @@ class TaskOptions:
             raise TypeError(
                 f"backoff must be a number of seconds or a pair of them, got {self.backoff!r}"
             )
-        if not 0 <= delays[0] <= delays[1] <= RETRY_DELAY_MAX:
+        first, longest = delays
+        if not 0 <= first <= longest <= RETRY_DELAY_MAX:
             raise ValueError(
                 "backoff must be between 0 and a year, with the first delay before the longest, "
                 f"got {self.backoff!r}"
@@ -124,6 +125,11 @@ class TaskEndpoint(Endpoint):
         self.invoke = _noting_return(self.invoke, is_async=self.is_async)
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
+        """Hand the encoded result to the running attempt, and return an empty response.
+
+        A result that can't be encoded isn't raised as an error, because the attempt would then
+        count as failed, and a function that has had its effect would run again.
+        """
         running = running_attempt.get()
         assert running is not None
         try:

@@ -38,20 +38,25 @@ def describe_application(
     Raises:
         SettingsError: If a child couldn't follow them.
     """
-    first = next(task.name for service in services for task in service.tasks)
+    # Errors about the application as a whole name this task as an example.
+    first_task = next(task.name for service in services for task in service.tasks)
     if lazy_substitutes:  # This process is itself a child, which must not start children.
-        _reject(first, "loading it opens a node; do that under `if __name__ == '__main__':`")
+        _reject(first_task, "loading it opens a node; do that under `if __name__ == '__main__':`")
     described = [_describe_service(service) for service in services]
-    modules = [path.module for each in described for path in (*each.tasks, *each.lifespans)]
-    modules += [getattr(each, "__module__", "") for each in middleware]
+
+    # The child imports the main module only if it needs something from it.
+    modules = [getattr(function, "__module__", "") for function in middleware]
+    for service in described:
+        modules += [path.module for path in (*service.tasks, *service.lifespans)]
     preparation: dict[str, object] = {"sys_argv": list(sys.argv)}
     if any(module in MAIN_MODULES for module in modules):
-        preparation |= _main_module_source(first)
+        preparation |= _main_module_source(first_task)
+
     django = sys.modules.get("django.apps")
     is_django_ready = django is not None and django.apps.apps_ready
     return ChildApplication(
         services=described,
-        middleware=_pickle_middleware(middleware, first),
+        middleware=_pickle_middleware(middleware, first_task),
         front_end=_front_end_of(adapter),
         preparation=preparation,
         uses_django=is_django_ready and "DJANGO_SETTINGS_MODULE" in os.environ,
@@ -68,13 +73,14 @@ def _front_end_of(adapter: Adapter) -> Literal["asyncio", "background", "threads
 
 def resolve(path: ImportPath) -> object:
     """Return the object at a path in a module that has been imported, or None."""
-    found: object = sys.modules.get(path.module)
+    target: object = sys.modules.get(path.module)
     for name in path.qualified_name.split("."):
-        found = getattr(found, name, None)
-    return found
+        target = getattr(target, name, None)
+    return target
 
 
 def _describe_service(service: ProcessTasks) -> ChildService:
+    """Return the import paths of a service's tasks and hooks, which must lead back to them."""
     tasks: list[ImportPath] = []
     for task in service.tasks:
         path = _path_of(task.handler, task.name, "it")
@@ -128,7 +134,9 @@ def _main_module_source(task: str) -> dict[str, object]:
     main = sys.modules["__main__"]
     name = getattr(main.__spec__, "name", None)
     path = getattr(main, "__file__", None)
-    if path is None or not Path(path).is_file() or (name or "").endswith("__main__"):
+    # `multiprocessing` never imports a package's `__main__`, which usually has no guard.
+    is_package_main = name is not None and name.endswith("__main__")
+    if path is None or not Path(path).is_file() or is_package_main:
         _reject(
             task,
             "it is defined in an interactive session or in a package's `__main__`; move it to "
@@ -147,20 +155,28 @@ def _main_module_source(task: str) -> dict[str, object]:
 
 def _is_guarded(main: ModuleType, path: Path) -> bool:
     """Return whether the statement that the script is executing depends on `__name__`."""
+    line = _executing_line(main)
+    if line is None:
+        return True  # Its top-level code has finished.
+    for statement in ast.walk(ast.parse(path.read_bytes())):
+        if not isinstance(statement, ast.If):
+            continue
+        encloses_line = statement.lineno <= line <= (statement.end_lineno or 0)
+        if encloses_line and "__name__" in ast.unparse(statement.test):
+            return True
+    return False
+
+
+def _executing_line(main: ModuleType) -> int | None:
+    """Return the line of the script's top-level code that the main thread is executing, if any."""
+    # The node may be opening in a thread of its own, whose stack doesn't include the script.
     frame: FrameType | None = sys._current_frames().get(threading.main_thread().ident or 0)
     line = None
     while frame is not None:
         if frame.f_globals is vars(main) and frame.f_code.co_name == "<module>":
             line = frame.f_lineno
         frame = frame.f_back
-    if line is None:
-        return True  # Its top-level code has finished.
-    return any(
-        isinstance(statement, ast.If)
-        and statement.lineno <= line <= (statement.end_lineno or 0)
-        and "__name__" in ast.unparse(statement.test)
-        for statement in ast.walk(ast.parse(path.read_bytes()))
-    )
+    return line
 
 
 def _reject(task: str, problem: str) -> NoReturn:

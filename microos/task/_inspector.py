@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Callable, Iterable
 from functools import partial
 from heapq import nlargest
+from itertools import product
 from math import inf
 from typing import Annotated, Literal, get_args
 
@@ -180,13 +181,14 @@ class TaskInspector:
             require_runs(self.kernel.access, request.name)
 
     def _redact(self, reading: TaskReading) -> TaskReading:
+        """Remove the functions and topics that the caller may not read from a summary."""
         may_see = partial(self.kernel.access.may_see, "task.read")
+        counts = [each for each in reading.counts if may_see(each.name)]
+        schedules = [each for each in reading.schedules if may_see(each.name)]
+        largest = reading.largest if may_see(reading.largest) else ""
+        postponed = [name for name in reading.postponed if may_see(name)]
         return replace(
-            reading,
-            counts=[each for each in reading.counts if may_see(each.name)],
-            schedules=[each for each in reading.schedules if may_see(each.name)],
-            largest=reading.largest if may_see(reading.largest) else "",
-            postponed=[name for name in reading.postponed if may_see(name)],
+            reading, counts=counts, schedules=schedules, largest=largest, postponed=postponed
         )
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
@@ -211,30 +213,36 @@ class TaskInspector:
     def _summarize(self, now: float) -> TaskReading:
         state_machine = self._state_machine
         table = state_machine.tasks
-        soon = keys_until(table.delayed_events, now + POSTPONED_HORIZON, SCAN_BATCH)
-        events = [table[key] for key in soon]
-        has_due_event = any((event.due or 0.0) <= now for event in events)
+
+        upcoming_keys = keys_until(table.delayed_events, now + POSTPONED_HORIZON, SCAN_BATCH)
+        upcoming = [table[key] for key in upcoming_keys]
+        # A delayed event keeps its original due time in `enqueued`, and postponing it moves `due`.
+        postponed = {event.name for event in upcoming if (event.due or 0.0) > event.enqueued}
+        has_due_event = any((event.due or 0.0) <= now for event in upcoming)
+        has_due_task = state_machine.next_due <= now or state_machine.has_unfinished_steps
+
+        schedules = [
+            self._schedule_status(name, stored)
+            for name, stored in sorted(state_machine.schedules.items())
+            if not stored.has_expired(now)
+        ]
+        forgot_ago = inf
+        if table.state.forgotten:
+            forgot_ago = self._store.uptime() - table.state.forgotten_at
         largest = table.largest_backlog()
-        state = table.state
         return TaskReading(
             now,
             counts=self._count(),
-            schedules=[
-                self._schedule_status(name, stored)
-                for name, stored in sorted(state_machine.schedules.items())
-                if not stored.has_expired(now)
-            ],
-            quota=state.limits.quota,
+            schedules=schedules,
+            quota=table.state.limits.quota,
             size=table.size,
             backlog_size=table.backlog_size,
             largest=largest,
             largest_size=table.backlogs[largest],
-            postponed=sorted({each.name for each in events if (each.due or 0.0) > each.enqueued}),
-            has_due=has_due_event
-            or state_machine.next_due <= now
-            or state_machine.has_unfinished_steps,
-            forgot_ago=self._store.uptime() - state.forgotten_at if state.forgotten else inf,
-            forgotten_age=state.forgotten_age,
+            postponed=sorted(postponed),
+            has_due=has_due_event or has_due_task,
+            forgot_ago=forgot_ago,
+            forgotten_age=table.state.forgotten_age,
         )
 
     def _count(self) -> list[TaskCounts]:
@@ -245,16 +253,17 @@ class TaskInspector:
         busiest = nlargest(NAMES_MAX, by_name, key=lambda name: sum(by_name[name].values()))
         counts: list[TaskCounts] = []
         for name in sorted(busiest):
-            each = TaskCounts(name, name in self._state_machine.workers.offers, **by_name[name])
-            if each.queued:
-                each.queued_since = table.queued_since(name)
-            counts.append(each)
+            has_workers = name in self._state_machine.workers.offers
+            function_counts = TaskCounts(name, has_workers, **by_name[name])
+            if function_counts.queued:
+                function_counts.queued_since = table.queued_since(name)
+            counts.append(function_counts)
         return counts
 
     async def _list(self, request: ListTasks) -> list[TaskStatus]:
         newest_first = list(reversed(self._state_machine.tasks.state.records))
-        found = await self._scan(request, newest_first, request.limit, lambda task: True)
-        statuses = [self._store.status_of(id_of(key), task) for key, task in found]
+        matches = await self._scan(request, newest_first, request.limit, lambda task: True)
+        statuses = [self._store.status_of(id_of(key), task) for key, task in matches]
         return [
             dataclasses.replace(status, error=status.error[:LISTED_ERROR_LENGTH])
             for status in statuses
@@ -266,10 +275,12 @@ class TaskInspector:
         until = request.until
         if until is None:
             until = table[oldest_first[-1]].serial if oldest_first else 0
-        found = await self._scan(
+        matches = await self._scan(
             request, oldest_first, SELECTED_MAX, lambda task: request.after < task.serial <= until
         )
-        selected = [SelectedTask(id_of(key), t.name, t.state, t.serial) for key, t in found]
+        selected = [
+            SelectedTask(id_of(key), task.name, task.state, task.serial) for key, task in matches
+        ]
         return TaskReading(self._clock.wall(), selected=selected, last_serial=until)
 
     async def _scan(
@@ -279,25 +290,36 @@ class TaskInspector:
         limit: int,
         is_wanted: Callable[[TaskRecord], bool],
     ) -> list[tuple[str, TaskRecord]]:
-        """Return the first tasks that match a request, without their arguments and results."""
+        """Return the first tasks that match a request, without their arguments and results.
+
+        Commands are applied while the scan pauses, so `keys` must be a copy, and a task may be gone
+        by the time its turn comes.
+        """
         counts = self._state_machine.tasks.counts
-        if not any(counts[name, state] for name in request.names for state in request.states):
-            return []
-        found: list[tuple[str, TaskRecord]] = []
-        for number, key in enumerate(keys, 1):
+        if not any(counts[kind] for kind in product(request.names, request.states)):
+            return []  # Don't decode every record only to find nothing.
+
+        def is_match(task: TaskRecord) -> bool:
+            return task.name in request.names and task.state in request.states and is_wanted(task)
+
+        matches: list[tuple[str, TaskRecord]] = []
+        for examined, key in enumerate(keys, 1):
             task = None if is_event_key(key) else self._state_machine.tasks.get(key)
-            is_match = task and task.name in request.names and task.state in request.states
-            if task is not None and is_match and is_wanted(task):
-                task.payload = task.data = b""
-                found.append((key, task))
-                if len(found) == limit:
+            if task is not None and is_match(task):
+                # The record is a decoded copy, so this frees memory without changing the table.
+                task.payload = b""
+                task.data = b""
+                matches.append((key, task))
+                if len(matches) == limit:
                     break
-            if not number % SCAN_BATCH:
+            if examined % SCAN_BATCH == 0:
                 await trio.lowlevel.checkpoint()
-        return found
+        return matches
 
     def _schedule_status(self, name: str, stored: ScheduleRecord) -> ScheduleStatus:
         state: Literal["active", "stopped", "removed"] = "active"
+        # Every instance that declares the schedule stands for election, so it has a leader if one
+        # of them is running.
         if self._locks.owner(LEADERS, name) is None:
             is_running = self._discovery.instances(service_of(name))
             state = "removed" if is_running else "stopped"
@@ -317,18 +339,28 @@ class TaskInspector:
 
 
 def _metrics(summary: TaskReading) -> list[MetricFamily]:
-    schedules = [each for each in summary.schedules if each.state != "removed"]
+    task_counts: list[Sample] = []
+    for counts in summary.counts:
+        task_counts += [
+            Sample((counts.name, state), getattr(counts, state)) for state in get_args(TaskState)
+        ]
+
+    overdue: list[Sample] = []
+    skipped: list[Sample] = []
+    for schedule in summary.schedules:
+        if schedule.state == "removed":
+            continue  # Nobody will run it again, so it would be overdue until it is forgotten.
+        overdue.append(Sample((schedule.name,), max(0.0, summary.now - schedule.next_tick)))
+        skipped.append(Sample((schedule.name, "missed"), schedule.missed))
+        skipped.append(Sample((schedule.name, "overlapped"), schedule.overlapped))
+
     return [
         MetricFamily(
             "microos_tasks",
             "gauge",
             "Background tasks that are stored, by state.",
             ("task", "state"),
-            [
-                Sample((each.name, state), getattr(each, state))
-                for each in summary.counts
-                for state in get_args(TaskState)
-            ],
+            task_counts,
         ),
         MetricFamily(
             "microos_task_quota_used_ratio",
@@ -342,7 +374,7 @@ def _metrics(summary: TaskReading) -> list[MetricFamily]:
             "gauge",
             "Time for which a cron schedule has been due without enqueuing its task.",
             ("task",),
-            [Sample((each.name,), max(0.0, summary.now - each.next_tick)) for each in schedules],
+            overdue,
         ),
         MetricFamily(
             "microos_schedule_skipped_ticks",
@@ -350,10 +382,6 @@ def _metrics(summary: TaskReading) -> list[MetricFamily]:
             "Ticks of a cron schedule that passed without a run, because they were `missed` (at "
             "most 1,000 are counted per outage) or `overlapped`.",
             ("task", "reason"),
-            [
-                Sample((each.name, reason), getattr(each, reason))
-                for each in schedules
-                for reason in ("missed", "overlapped")
-            ],
+            skipped,
         ),
     ]

@@ -156,6 +156,7 @@ class ProcessPool:
                 await child.has_exited.wait()
 
     async def _supervise(self, child: _Child) -> None:
+        """Run a child until it has exited, and then clean up what it left in the cluster."""
         try:
             await child.run(await self._setup())
         except (OSError, MicroosError) as error:
@@ -166,7 +167,8 @@ class ProcessPool:
                 self._idle.remove(child)
             child.has_exited.set()
             child.wake()
-        if child.node_id and child.status != 0 and self.kernel.local.credentials is None:
+        has_died_in_cluster = bool(child.node_id) and child.status != 0
+        if has_died_in_cluster and self.kernel.local.credentials is None:
             # It couldn't say goodbye, and the others would take it for a node that has failed.
             self.kernel.members.forget(NodeId(child.node_id))
         if child.boots:
@@ -185,6 +187,7 @@ class ProcessPool:
                 await workers.remove_boots(child.boots)
 
     async def _setup(self) -> ChildSetup:
+        """Return the first message to a new child, which includes its way into the cluster."""
         kernel = self.kernel
         settings = self._client_settings()
         credential = None
@@ -212,17 +215,21 @@ class ProcessPool:
     def _client_settings(self) -> Settings:
         """Return this node's settings for a client that needs none of its ports."""
         kernel = self.kernel
+        # The seeds are nodes that store the Raft log, beginning with this one if it does.
         with_log = kernel.members.with_log()
-        seeds = [str(kernel.local.address)] if kernel.log.member_group is not None else []
-        seeds += [str(each.address) for each in kernel.members.all() if each.node_id in with_log]
+        addresses = [str(each.address) for each in kernel.members.all() if each.node_id in with_log]
+        if kernel.log.member_group is not None:
+            addresses.insert(0, str(kernel.local.address))
+        seeds = tuple(dict.fromkeys(addresses))[:SEEDS_MAX]
+        # The child keeps the hosts, but not the ports, which this node may be using.
         bind, advertise = port_ranges(kernel.settings)
         return kernel.settings.replace(
             client=True,
-            seeds=tuple(dict.fromkeys(seeds))[:SEEDS_MAX] or kernel.settings.seeds,
+            seeds=seeds or kernel.settings.seeds,
             bootstrap="join",
             data_dir=None,
             bind=str(PortRange(bind.host)),
-            advertise=advertise.host and str(PortRange(advertise.host)),
+            advertise=str(PortRange(advertise.host)) if advertise.host else "",
             raft={"observer": False},
         )
 
@@ -294,6 +301,7 @@ class _Child:
         channel, child_channel = socket.socketpair()
         lifeline, child_lifeline = socket.socketpair()
         with channel, lifeline:
+            # If a fork of this process kept these ends open, the child wouldn't notice our death.
             for end in (channel, lifeline):
                 close_in_children(end, socket.socket.close)
             with child_channel, child_lifeline:
@@ -307,6 +315,7 @@ class _Child:
                 await self._receive_all(self._stream)
 
     async def _reap(self, process: trio.Process) -> None:
+        """Wait until the process exits or has to be killed, and then kill its whole group."""
         try:
             with self._alive:
                 await process.wait()
@@ -314,6 +323,7 @@ class _Child:
             self.is_ending = True
             with suppress(ProcessLookupError, PermissionError):  # The group is empty.
                 os.killpg(process.pid, signal.SIGKILL)
+            # The wait is short after SIGKILL, and skipping it on cancellation would leave a zombie.
             with trio.CancelScope(shield=True):
                 self.status = await process.wait()
             # A process that has left the group may still hold the other end. What the child has
@@ -343,6 +353,8 @@ class _Child:
                 if self._workers is not None:
                     with suppress(OSError):  # The child's locks would still expire.
                         await self._workers.add_boots(boots)
+                # This marks the child as ready, so it comes after the registration. A task could
+                # otherwise take locks that the registration doesn't list.
                 self.node_id = node_id
                 self.wake()
             case ChildFailed():
@@ -420,8 +432,9 @@ class _ProcessAttempt:
             return AttemptEnd(AttemptOutcome("unstarted"))
         child = self._pool.acquire()
         has_started = False
-        with self._scope:
+        with self._scope:  # `stop` cancels this.
             if not child.node_id:
+                # The child's startup doesn't count toward the task's own timeout.
                 with self._clock.timeout_at(self._clock.now() + START_TIMEOUT):
                     await child.wait_ready()
             if child.node_id and not child.is_ending:
@@ -430,23 +443,28 @@ class _ProcessAttempt:
         if not has_started:
             child.kill()
             return self._failure_to_start(child)
-        was_killed = child.finished is None and not child.has_exited.is_set()
-        if was_killed:
+
+        # The function is still running if the attempt has timed out or been stopped.
+        is_running = child.finished is None and not child.has_exited.is_set()
+        if is_running:
             child.kill()
             # Its result may be on the way, and its capacity isn't free before it has exited.
             await child.has_exited.wait()
-        return await self._conclude(child, was_killed=was_killed)
+        return await self._conclude(child, was_killed=is_running)
 
     async def _run_within_timeout(self, child: _Child) -> None:
         clock = self._clock
         with clock.timeout_at(clock.now() + self._function.endpoint.options.timeout):
             await child.start_attempt(self._assignment, self._listener)
             await child.wait_finished()
+        # The function itself has ended in time, so killing the child now would only lose its
+        # outcome.
         if child.finished is None and (child.has_returned or child.is_flushing):
             with clock.timeout_at(clock.now() + ENCODING_TIMEOUT):
                 await child.wait_finished()
 
     async def _conclude(self, child: _Child, *, was_killed: bool) -> AttemptEnd:
+        """Work out how the attempt ended, once the child has either reported that or exited."""
         if (finished := child.finished) is not None:
             self._pool.release(child, finished.memory)
             exception = None

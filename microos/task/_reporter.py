@@ -78,14 +78,17 @@ class OutcomeReporter:
             while True:
                 await self._wait_for(1, inf)
                 batch = self._take_batch()
-                is_full = bool(self._queue)
+                was_full = bool(self._queue)
                 started = self._clock.now()
                 if not await self._try_commit(batch):
                     # One rejected outcome must not keep the others from being committed.
                     for report in batch:
                         retries.start_soon(self._commit_alone, report)
+                # These are the attempts that the commit carried or held up. Waiting for as many
+                # again keeps them in step, unless there was already more than one command could
+                # carry.
                 expected = len(batch) + len(self._queue)
-                if expected > 1 and not is_full:
+                if expected > 1 and not was_full:
                     now = self._clock.now()
                     await self._wait_for(expected, now + min(now - started, LINGER_MAX))
 

@@ -119,6 +119,7 @@ class TaskResults:
         if group is None:
             group = _PollGroup(actor.get() if is_untrusted else None)
             self._groups[token] = group
+
         wanted = _Wanted(name, id, is_original)
         waiter = group.waiters.get(wanted)
         is_shared = waiter is not None
@@ -130,6 +131,8 @@ class TaskResults:
         try:
             await waiter.is_woken.wait()
         finally:
+            # The last caller cleans up. A waiter is removed when it is woken, so by now another
+            # waiter, or even another group, may have taken the place of ours, and must stay.
             waiter.callers -= 1
             if not waiter.callers and group.waiters.get(wanted) is waiter:
                 del group.waiters[wanted]
@@ -137,6 +140,7 @@ class TaskResults:
                 del self._groups[token]
                 for scope in group.polls:
                     scope.cancel()
+
         outcome = waiter.outcome
         # A shared poll may be older than this caller's own `retry`, which only a success rules out.
         if is_shared and outcome is not None and outcome.state != "succeeded":
@@ -150,15 +154,18 @@ class TaskResults:
             return
         group.is_starting = True
         # A poll serves many callers, so it must not inherit the first one's trace.
-        if not Context().run(self._kernel.tasks.spawn, partial(self._poll, group)):
+        has_started = Context().run(self._kernel.tasks.spawn, partial(self._poll, group))
+        if not has_started:  # The node has stopped.
             _wake_all(group, list(group.waiters))
 
     async def _poll(self, group: _PollGroup) -> None:
+        """Poll once, wake the callers whose tasks have ended, and queue the other tasks again."""
         group.is_starting = False
         tasks = self._take_unpolled(group)
-        self._poll_soon(group, [])
+        self._poll_soon(group, [])  # Any tasks that didn't fit need another poll.
         if not tasks:
             return
+
         outcomes: dict[int, TaskOutcome | None] = {}
         waiters = [group.waiters[wanted] for wanted in tasks]
         with trio.CancelScope() as scope, on_behalf_of(group.sender):
@@ -166,9 +173,12 @@ class TaskResults:
             try:
                 outcomes = dict(await self._polls.query(AwaitTasks(tasks), inf))
             except MicroosError:
+                # Each caller finds out what the error means for its own task with a lookup.
                 _wake_all(group, tasks)
             finally:
+                # If our entry is gone, `_take_unpolled` has moved our tasks to a newer poll.
                 is_taken_over = group.polls.pop(scope, None) is None
+
         for position, wanted in enumerate(tasks):
             # If the task's callers have left, any new ones have a poll of their own.
             if group.waiters.get(wanted) is not waiters[position]:
@@ -179,6 +189,7 @@ class TaskResults:
                 self._poll_soon(group, [wanted])
 
     def _take_unpolled(self, group: _PollGroup) -> list[_Wanted]:
+        """Return the tasks for a new poll, which absorbs an older one if there are too many."""
         tasks = list(islice(group.unpolled, TASKS_PER_POLL))
         for wanted in tasks:
             del group.unpolled[wanted]
@@ -202,6 +213,7 @@ class TaskResults:
         if not ended:
             await self._store.wait_for_change(keys, POLL_WAIT)
             ended = self._collect(request, keys)
+        # This member may be behind, and not know of a retry or of a new task with the same ID.
         if not all(_is_final(task, request.tasks[position]) for position, task in ended.items()):
             await self._kernel.log.member_barrier(self._kernel.runtime.clock.now() + POLL_WAIT)
             ended = self._collect(request, keys)

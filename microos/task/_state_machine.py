@@ -140,15 +140,15 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def dump(self) -> _TaskSnapshot:
         return _TaskSnapshot(
-            self._epoch,
-            self._serial,
-            self._wall_time,
-            self._log_time,
-            self.uptime,
-            self.tasks.state,
-            self.workers.state,
-            self.dependencies.state,
-            self.schedules,
+            epoch=self._epoch,
+            serial=self._serial,
+            wall_time=self._wall_time,
+            log_time=self._log_time,
+            uptime=self.uptime,
+            tasks=self.tasks.state,
+            workers=self.workers.state,
+            dependencies=self.dependencies.state,
+            schedules=self.schedules,
         )
 
     def snapshot(self) -> bytes:
@@ -204,9 +204,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         return (self._conclude(),)
 
     def _begin(self, stamp: CommandStamp) -> None:
+        """Bring the serial number and the uptime up to the log entry that is being applied."""
         self._serial = max(self._serial, pack_position(stamp.epoch, stamp.index))
         if stamp.epoch == self._epoch:
-            elapsed = max(0, stamp.time - self._log_time) / 1e6
+            elapsed = max(0, stamp.time - self._log_time) / 1e6  # Log time is in microseconds.
             self.uptime = min(self.uptime + elapsed, TIME_MAX - 1.0)
         else:
             # After a restore or a recovery, the sessions may belong to another history.
@@ -217,6 +218,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def _conclude(self) -> TasksChanged:
         """Do whatever the command has made possible, and return what has changed."""
+        # Releasing comes first, so that no task is left queued that a worker could start.
         self._release_decided()
         self._assign_all()
         self.tasks.evict(self.uptime)
@@ -265,11 +267,14 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _enqueue(self, request: EnqueueTask) -> Verdict:
         key = task_key(request.name, request.id)
         existing = self.tasks.recall(key)
+        # Cancelling a task frees its ID, whereas any other task keeps it taken.
         if existing is not None and existing.state != "cancelled":
             if existing.name != request.name:
                 return "conflict"
-            if not (request.replace and existing.state in WAITING):
+            may_replace = request.replace and existing.state in WAITING
+            if not may_replace:
                 return "ignored"
+
         after: list[str] = []
         for reference in request.after:
             dependency = self._resolve(reference, request.name)
@@ -296,24 +301,30 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         key = task_key(reference.name or dependent, reference.id)
         if self.tasks.recall(key) is not None:
             return key
-        others = [] if reference.name else self.tasks.keys_with_id(reference.id)
-        return others[0] if len(others) == 1 else None
+        if reference.name:
+            return None
+        candidates = self.tasks.keys_with_id(reference.id)
+        return candidates[0] if len(candidates) == 1 else None
 
     def _admit(self, key: str, task: TaskRecord) -> Verdict:
         """Store a new, replaced or retried task, if its function has room for it."""
         task.serial = self._next_serial()
         if not self.tasks.has_room(key, task):
             return "full"
-        self.dependencies.unblock(key)
+        self.dependencies.unblock(key)  # The task that this one replaces may have been blocked.
+
+        # A dependency that has failed stays among the unmet ones, so that a retry waits for it.
         unmet: list[str] = []
         problem = ""
-        for dependency in task.after:
-            found = self.tasks.recall(dependency)
-            if found is None or found.state != "succeeded":
-                unmet.append(dependency)
-            if found is None or found.state in ("failed", "cancelled"):
-                problem = _dependency_problem(dependency, found.state if found else None)
+        for dependency_key in task.after:
+            dependency = self.tasks.recall(dependency_key)
+            state = None if dependency is None else dependency.state
+            if state != "succeeded":
+                unmet.append(dependency_key)
+            if state in (None, "failed", "cancelled"):
+                problem = _dependency_problem(dependency_key, state)
         task.after = tuple(unmet)
+
         if problem:
             self._finish(key, task, "failed", problem, "dependency")
         elif unmet:
@@ -334,6 +345,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         for _ in range(STEPS_MAX):
             if not decided:
                 return
+            # Both branches unblock the task, which removes it from `decided`. A failure may add its
+            # own dependents, so we can't simply iterate.
             key, problem = next(iter(decided.items()))
             task = self.tasks[key]
             if problem:
@@ -363,6 +376,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             return "ignored"
         if request.action == "retry":
             return self._retry(key, task)
+        # Deleting a task cancels it first, which stops its attempt and fails its dependents.
         if task.state not in FINISHED:
             self._cancel(key, task)
         if request.action == "delete":
@@ -374,14 +388,17 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if task.state == "running":
             attempt = self.workers.attempt(task.fence)
             assert attempt is not None
+            # The attempt keeps its capacity until its worker reports that it has stopped.
             attempt.is_cancelled = True
             self._notified[self.workers.sessions[task.fence]] = None
             self._add_to_history(task, "cancelled", "")
         self._finish(key, task, "cancelled", "", "cancelled")
 
     def _retry(self, key: str, task: TaskRecord) -> Verdict:
-        if task.state not in ("failed", "cancelled") or self.tasks.get(key) is None:
+        if task.state not in ("failed", "cancelled"):
             return "ignored"
+        if self.tasks.get(key) is None:
+            return "ignored"  # Only its outcome is remembered, so there are no arguments to run.
         fresh = TaskRecord(
             name=task.name,
             payload=task.payload,
@@ -415,6 +432,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Assign tasks until none can start. Functions take turns, one task at a time."""
         turns = self.workers.state.turns
         waiting = {name for name, _ in self.tasks.queues if name in self.workers.offers}
+        # The function whose last assignment is the oldest is at the top of the heap.
         order = [(turns[name].last_fence, name) for name in sorted(waiting)]
         heapify(order)
         while order:
@@ -425,8 +443,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 heappop(order)
 
     def _assign_next(self, name: str) -> bool:
+        """Assign a function's next task, or return False if none of its tasks can start."""
         if self.workers.allowed_at(name) > self.uptime:
             return False
+        # Isolated tasks have a queue of their own, so that they don't hold up the others while they
+        # wait for a worker that runs no such task.
         for is_isolated in (True, False):
             queue = self.tasks.queues.get((name, is_isolated))
             if queue is None:
@@ -463,6 +484,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._end_attempt(fence, AttemptOutcome("unstarted"))
 
     def _lose_worker(self, session: int, outcome: AttemptOutcome | None = None) -> None:
+        """Remove a worker, and end its attempts with `outcome` or else with their likely fate."""
         worker = self.workers.state.workers[session]
         for fence, attempt in list(worker.attempts.items()):
             # A task can only have killed the worker if it ran in the worker's own process.
@@ -477,14 +499,17 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         key = task_key(report.name, report.id)
         attempt = self.workers.attempt(report.fence)
         if attempt is not None:
-            if (attempt.key, attempt.function.name) == (key, report.name):
+            # Only the name in the report has been authorized, so the attempt must belong to it.
+            if attempt.key == key and attempt.function.name == report.name:
                 self._end_attempt(report.fence, report.outcome)
             return
+
         # The worker has lost its session. Its success counts unless a new attempt has started.
         task = self.tasks.get(key)
-        if task is None or (task.name, task.fence) != (report.name, report.fence):
+        if task is None or task.name != report.name or task.fence != report.fence:
             return
-        if task.fence and task.state in WAITING and report.outcome.kind == "succeeded":
+        has_been_assigned = task.fence != 0
+        if has_been_assigned and task.state in WAITING and report.outcome.kind == "succeeded":
             self._succeed(key, task, report.outcome)
 
     def _end_attempt(self, fence: int, outcome: AttemptOutcome) -> None:
@@ -502,7 +527,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._succeed(key, task, outcome)
             case "unstarted":
                 _undo_start(task)
-                if outcome.error:
+                if outcome.error:  # The worker couldn't start a child process.
                     task.error = outcome.error
                     task.traceback = outcome.traceback or task.traceback
                     task.was_handed_back = True
@@ -517,6 +542,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self._add_to_history(task, "succeeded", outcome.error)
         task.data = outcome.data
         task.traceback = outcome.traceback or task.traceback
+        # The reason only matters if the result is missing, in which case `result` raises an error.
         self._finish(key, task, "succeeded", outcome.error, "dropped")
 
     def _record_failure(
@@ -528,6 +554,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.was_handed_back = False
         if outcome.kind == "crashed":
             task.crashes += 1
+            # A task in a child process takes no other task down with it, so it needs no isolation.
             task.is_isolated = task.crashes >= ISOLATE_AFTER and not function.uses_process
             reason = "crashed"
             is_final = task.crashes >= function.max_crashes
@@ -547,8 +574,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         else:
             task.failures += 1
             reason = "failed"
-            is_final = outcome.kind != "failed" or task.failures >= function.attempts
+            is_retryable = outcome.kind == "failed"  # As opposed to rejected or mismatched.
+            is_final = not is_retryable or task.failures >= function.attempts
             explanation = outcome.error
+
         self._add_to_history(task, reason, outcome.error)
         if not is_final:
             self._wait_again(key, task, outcome)
@@ -615,6 +644,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _advance(self, command: AdvanceTasks) -> None:
         self.tasks.state.limits = command.limits
         self.workers.set_suspected(command.suspected)
+        # Expiry comes first, so that a task that is both due and expired is never queued.
         for key in keys_until(self.tasks.expiring, command.now, STEPS_MAX):
             self._expire(key, self.tasks[key])
         for key in keys_until(self.tasks.delayed_tasks, command.now, STEPS_MAX):
@@ -663,18 +693,24 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def _settle_events(self, command: SettleDelayedEvents) -> None:
         for key, serial in command.published:
-            event = self.tasks.get(key) if is_event_key(key) else None
+            event = self._delayed_event(key)
+            # With another serial number, it is a later event that has reused the ID.
             if event is None or event.serial != serial:
                 continue
             if event.has_own_id:
+                # The application may rely on the ID for deduplication, so it stays taken.
                 event.state = "succeeded"
                 self.tasks.remember(key, event, self.uptime)
             else:
                 self.tasks.remove(key)
         for key, due in command.postponed:
-            if is_event_key(key) and (event := self.tasks.get(key)) is not None:
+            event = self._delayed_event(key)
+            if event is not None:
                 event.due = due
                 self.tasks.put(key, event)
+
+    def _delayed_event(self, key: str) -> TaskRecord | None:
+        return self.tasks.get(key) if is_event_key(key) else None
 
     # Cron schedules.
 
@@ -682,39 +718,44 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Move a schedule's cursor, and enqueue its run if there is one."""
         name = command.name
         stored = self.schedules.get(name)
-        if command.expected_cursor != (stored and stored.cursor):
+        # Of several commands that were based on the same cursor, only the first takes effect. This
+        # is what keeps a tick from being enqueued twice.
+        cursor = None if stored is None else stored.cursor
+        if command.expected_cursor != cursor:
             return "ignored"
         if stored is None:
             if not self._has_room_for_schedule(name):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
+
         verdict: Verdict = "done"
         last_run = stored.last_run
-        if command.run is not None:
+        overlapped = stored.overlapped
+        if (run := command.run) is not None:
             if command.spec.overlap == "skip" and self._is_unfinished(name, last_run):
                 verdict = "overlapped"
+                overlapped += 1
             else:
-                last_run = self._unused_id(name, command.run)
-                request = EnqueueTask(
-                    last_run, name, command.run.arguments, has_own_id=False, span=command.run.span
-                )
-                if self._enqueue(request) == "full":
-                    return "full"
+                last_run = self._unused_id(name, run)
+                task = EnqueueTask(last_run, name, run.arguments, has_own_id=False, span=run.span)
+                if self._enqueue(task) == "full":
+                    return "full"  # The cursor stays, so that the tick can be tried again.
+
         self.schedules[name] = ScheduleRecord(
-            command.spec,
-            command.cursor,
-            command.next_tick,
-            last_run,
-            stored.missed + command.missed,
-            stored.overlapped + (verdict == "overlapped"),
+            spec=command.spec,
+            cursor=command.cursor,
+            next_tick=command.next_tick,
+            last_run=last_run,
+            missed=stored.missed + command.missed,
+            overlapped=overlapped,
         )
         return verdict
 
     def _has_room_for_schedule(self, name: str) -> bool:
-        own = [each for each in self.schedules if service_of(each) == service_of(name)]
-        return (
-            len(own) < limits.SERVICE_SCHEDULES_MAX and len(self.schedules) < limits.SCHEDULES_MAX
-        )
+        if len(self.schedules) >= limits.SCHEDULES_MAX:
+            return False
+        siblings = [each for each in self.schedules if service_of(each) == service_of(name)]
+        return len(siblings) < limits.SERVICE_SCHEDULES_MAX
 
     def _is_unfinished(self, name: str, id: str) -> bool:
         task = self.tasks.get(task_key(name, id))
@@ -724,6 +765,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Return an ID for a run, so that whoever has taken its usual one can't suppress a tick."""
         id = run.id
         while self.tasks.recall(task_key(name, id)) is not None:
+            # The ID is shortened to leave room for `#` and a serial number of up to 19 digits.
             id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._next_serial()}"
         return id
 
@@ -733,12 +775,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         assert vars(Dependencies(self.dependencies.state)) == vars(self.dependencies)
         records = {key: self.tasks[key] for key in self.tasks.state.records}
         running = {task.fence: key for key, task in records.items() if task.state == "running"}
-        assigned = {
-            fence: attempt.key
-            for worker in self.workers.state.workers.values()
-            for fence, attempt in worker.attempts.items()
-            if not attempt.is_cancelled
-        }
+        assigned: dict[int, str] = {}
+        for worker in self.workers.state.workers.values():
+            for fence, attempt in worker.attempts.items():
+                if not attempt.is_cancelled:
+                    assigned[fence] = attempt.key
         assert running == assigned
         blocked = {key for key, task in records.items() if task.state == "blocked"}
         assert blocked == self.dependencies.state.unmet.keys()
@@ -753,8 +794,13 @@ def _undo_start(task: TaskRecord) -> None:
 
 
 def _dependency_problem(key: str, state: TaskState | None) -> str:
-    outcomes = {"failed": "has failed", "cancelled": "was cancelled"}
-    return f"its dependency {id_of(key)!r} {outcomes.get(state or '', 'no longer exists')}"
+    if state == "failed":
+        fate = "has failed"
+    elif state == "cancelled":
+        fate = "was cancelled"
+    else:
+        fate = "no longer exists"
+    return f"its dependency {id_of(key)!r} {fate}"
 
 
 def require_runs(access: Authorizer, name: str) -> None:

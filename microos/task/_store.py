@@ -86,6 +86,7 @@ class TaskStore:
     async def _commit(
         self, requests: list[Sequence[TaskOperation]], timeout: float, session: NodeSession | None
     ) -> list[TaskVerdicts]:
+        """Commit several callers' operations as one command, and return each caller's verdicts."""
         operations = tuple(each for request in requests for each in request)
         result = await self.kernel.log.execute(
             TaskStateMachine,
@@ -126,11 +127,12 @@ class TaskStore:
         if not log.is_local or log.is_durable() or self.kernel.members.staying():
             return None
         counts = self.state_machine.tasks.counts
-        count = sum(n for (_, state), n in counts.items() if state in (*WAITING, "running"))
-        if not count:
+        unfinished = (*WAITING, "running")
+        total = sum(count for (_, state), count in counts.items() if state in unfinished)
+        if not total:
             return None
-        description = f"{count} unfinished task{'s' * (count > 1)}"
-        return HandoverBacklog(remaining=count, description=description, has_recipient=False)
+        description = "1 unfinished task" if total == 1 else f"{total} unfinished tasks"
+        return HandoverBacklog(remaining=total, description=description, has_recipient=False)
 
     # The methods below work only on nodes with a Raft log replica.
 
@@ -192,6 +194,7 @@ class TaskStore:
         if not lookup.wants_record:
             return FoundTask(status)
         if task.state == "blocked":
+            # The record isn't updated as its dependencies succeed (see `_dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
         return FoundTask(status, task)
 

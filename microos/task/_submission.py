@@ -24,19 +24,30 @@ def due_time(clock: Clock, delay: Duration | None, at: Instant | None) -> float:
     """Return the Unix time at which something is due, or 0 if it is due immediately."""
     if delay is not None and at is not None:
         raise TypeError("pass either `delay` or `at`, not both")
-    at = None if at is None else to_unix_time("at", at)
-    delay = None if delay is None else to_seconds(delay)
-    if not all(each is None or isinstance(each, Real) for each in (delay, at)):
-        given = f"{at=}" if delay is None else f"{delay=}"
+    if delay is not None:
+        seconds = to_seconds(delay)
+        _require_number("delay", seconds)
+        if seconds <= 0:
+            return 0.0  # Not the current time, which the leader's clock may not have reached.
+        due = clock.wall() + seconds
+    elif at is not None:
+        seconds = to_unix_time("at", at)
+        _require_number("at", seconds)
+        due = seconds
+    else:
+        return 0.0
+    # The comparison is negated so that it rejects NaN too.
+    if not due < TIME_MAX:
+        raise ValueError(f"`delay` and `at` must be finite and in seconds, got {seconds}")
+    return max(0.0, float(due))
+
+
+def _require_number(option: str, value: object) -> None:
+    if not isinstance(value, Real):
         raise TypeError(
             "`delay` must be a number of seconds or a timedelta, and `at` a Unix time or an "
-            f"aware datetime, got {given}"
+            f"aware datetime, got {option}={value!r}"
         )
-    if delay is not None:
-        at = 0.0 if delay <= 0 else clock.wall() + delay
-    if at is not None and not at < TIME_MAX:
-        raise ValueError(f"`delay` and `at` must be finite and in seconds, got {delay or at}")
-    return max(0.0, float(at or 0.0))
 
 
 def expiry_time(clock: Clock, expires: Duration | Instant | None) -> float | None:

@@ -128,12 +128,14 @@ class TaskTable:
         """Like `get`, but also make up a record for a task of which only the outcome is left."""
         if (task := self.get(key)) is not None:
             return task
-        own = self._own_ids.find(key)
-        found = own or self._generated_ids.find(key)
-        if found is None:
+        remembered = self._own_ids.find(key)
+        has_own_id = remembered is not None
+        if not has_own_id:
+            remembered = self._generated_ids.find(key)
+        if remembered is None:
             return None
-        name, has_succeeded = found
-        task = TaskRecord(name, has_own_id=own is not None, error=DETAILS_DROPPED, reason="dropped")
+        name, has_succeeded = remembered
+        task = TaskRecord(name, has_own_id=has_own_id, error=DETAILS_DROPPED, reason="dropped")
         task.state = "succeeded" if has_succeeded else "failed"
         return task
 
@@ -154,7 +156,8 @@ class TaskTable:
             while position < len(queue):  # Visit the head of each priority.
                 entry = queue[position]
                 oldest = min(oldest, time_of(entry))
-                position = queue.bisect_left(bytes([entry[0] + 1]))
+                rank = entry[0]
+                position = queue.bisect_left(bytes([rank + 1]))
         return oldest
 
     # Writes.
@@ -201,6 +204,7 @@ class TaskTable:
             if before.state not in FINISHED:
                 growth -= _cost(key, before, data)
         free = self.state.limits.quota - self.backlog_size - growth
+        # A change that needs no more space is allowed even if the function is over its share.
         return growth <= 0 or self.backlogs[task.name] + growth <= SHARE_OF_FREE_SPACE * free
 
     def largest_backlog(self) -> str:
@@ -222,6 +226,8 @@ class TaskTable:
             key = key_of(index[0])
             self.remember(key, self[key], now)
             self.state.evicted += 1
+        # The remembered IDs have a limit of their own. More of them may go than the loop above can
+        # have added, so that an excess always shrinks.
         for ids in (self._own_ids, self._generated_ids):
             excess = len(ids) - self.state.limits.remembered_ids
             for _ in range(min(excess, 2 * REMOVALS_MAX)):
@@ -230,6 +236,7 @@ class TaskTable:
                 ids.remove_oldest()
 
     def _first_to_evict(self) -> Index:
+        """Return the index whose oldest task has to make room next (see `RESULTS_RESERVE`)."""
         reserve = RESULTS_RESERVE * (self.state.limits.quota - self.backlog_size)
         if self._failed and self._completed_size <= reserve:
             return self._failed
@@ -282,6 +289,7 @@ class TaskTable:
             del self.queues[task.name, task.is_isolated]
 
     def _account(self, key: str, task: TaskRecord, size: int, count: int) -> None:
+        """Add a task to the sizes and counts, or subtract it if `size` and `count` are negative."""
         self.size += size
         if task.state not in FINISHED:
             self.backlog_size += size
@@ -307,8 +315,13 @@ class TaskTable:
             index = self.delayed_events if is_event_key(key) else self.delayed_tasks
             yield index, _entry(key, task, task.due or 0.0)
         elif task.state in FINISHED:
-            index = self._failed if task.state == "failed" else self._completed
-            yield self._held if task.is_held else index, _entry(key, task, task.retained_since or 0)
+            if task.is_held:
+                index = self._held
+            elif task.state == "failed":
+                index = self._failed
+            else:
+                index = self._completed
+            yield index, _entry(key, task, task.retained_since or 0)
         if task.expires is not None and task.state in WAITING:
             yield self.expiring, _entry(key, task, task.expires)
 
@@ -343,7 +356,8 @@ def key_of(entry: bytes) -> str:
 
 
 def time_of(entry: bytes) -> float:
-    return float(_sort_key.unpack_from(entry)[1] / 1e6)
+    _, microseconds, _ = _sort_key.unpack_from(entry)
+    return float(microseconds / 1e6)
 
 
 def first_time(index: Index) -> float:

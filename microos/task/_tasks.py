@@ -10,11 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
-from math import inf
 from typing import (
     Any,
-    Generic,
-    NoReturn,
     ParamSpec,
     TypeVar,
     TypeVarTuple,
@@ -27,14 +24,13 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_bool, require_count, require_seconds, require_str
-from microos._base.codec import Decoder, encode
+from microos._base.codec import encode
 from microos._base.exceptions import MultiStepChange
 from microos._cluster.consensus.batches import in_batches
 from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.remote import DECLARATION, take_options
 from microos._execution.handle import Handle, any_thread, current_front_end, in_caller, in_node
 from microos._execution.portal.proxy import handle_of
-from microos._values import UNTYPED
 from microos._values.times import Duration, Instant
 from microos.errors import (
     ConflictError,
@@ -42,40 +38,25 @@ from microos.errors import (
     MicroosError,
     NoMemberError,
     RejectedError,
-    RemoteError,
-    RemoteProtocolError,
-    UnavailableError,
     UncertainError,
 )
-from microos.router._error_classes import restore
-from microos.rpc.failure import frame_to_error
-from microos.rpc.messages import FailureFrame
-from microos.task._commands import ChangeTask, EnqueueTask, RescheduleTask, TaskAction, TaskVerdicts
-from microos.task._current import running_attempt
+from microos.task._commands import ChangeTask, EnqueueTask, TaskAction, TaskVerdicts
+from microos.task._handle import TIMEOUT, TaskHandle
 from microos.task._inspector import ListTasks, SelectTasks, TaskInspector
 from microos.task._record import (
     FINISHED,
-    TaskAttempt,
-    TaskDetails,
     TaskReference,
     TaskState,
     TaskStatus,
     check_task_name,
-    id_of,
 )
-from microos.task._results import TaskOutcome, TaskResults, outcome_of
-from microos.task._store import FoundTask, TaskLookup, TaskStore
+from microos.task._results import TaskResults
+from microos.task._store import TaskStore
 from microos.task._submission import due_time, expiry_time, new_id, quota_error
 
 P = ParamSpec("P")
 R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
-
-TIMEOUT = 5.0
-"""The default timeout for reads and writes, in seconds."""
-
-RESPONSE_GRACE = 1.0
-"""Seconds beyond its timeout for which `result` waits for a member to report the task's state."""
 
 DEPENDENCY_BYTES_MAX = 512 * limits.KIB
 """The size of a task's `after`, which must fit into a log entry together with its arguments."""
@@ -92,8 +73,6 @@ STATES_BY_ACTION: dict[TaskAction, tuple[TaskState, ...]] = {
     "delete": STATES,
 }
 """The states in which each action has an effect."""
-
-_decode_failure: Decoder[FailureFrame] = Decoder(FailureFrame)
 
 
 class Tasks(Handle):
@@ -195,8 +174,8 @@ class Tasks(Handle):
             ValueError: If an option is invalid.
         """
         contract = _contract_of(task)
-        options, assumed = take_options(contract, len(arguments), keywords, OPTION_NAMES)
-        body = contract.encode_call(arguments, keywords, assumed)
+        options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_NAMES)
+        body = contract.encode_call(arguments, keywords, assumed_options)
         return await self._enqueue_encoded(contract, body, **options)
 
     @any_thread
@@ -259,7 +238,8 @@ class Tasks(Handle):
         replace: bool = False,
         timeout: float = TIMEOUT,
     ) -> TaskHandle[Any]:
-        if id != "":
+        """Validate the options of `with_options`, and enqueue a task with encoded arguments."""
+        if id != "":  # Any other false value, such as None, is a mistake.
             _check_id(id)
         require_seconds("timeout", timeout)
         require_bool("replace", replace)
@@ -280,6 +260,7 @@ class Tasks(Handle):
         )
         if request.due and request.expires and request.expires <= request.due:
             raise ValueError("the task would expire before it is due; raise `expires`")
+
         handle = await self._enqueue(contract, request, timeout)
         if self._store.after_enqueue is not None:
             await in_node(self._store.after_enqueue(handle))
@@ -290,19 +271,15 @@ class Tasks(Handle):
     async def _enqueue(
         self, contract: TypedContract, request: EnqueueTask, timeout: float
     ) -> TaskHandle[Any]:
+        """Give a request its ID and its trace context, commit it, and return the task's handle."""
         name = contract.name
+        # The ID is chosen here rather than by the state machine, so that the caller can learn it
+        # even if the response is lost.
         id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
         if len(self._kernel.members.all()) == 1 and self._store.is_stray():
-            data_dir = self._kernel.settings.data_dir
-            problem = "hasn't joined a cluster"
-            if data_dir is not None:
-                problem = f"no application has ever run in {data_dir.absolute()}"
-            raise NoMemberError(
-                f"task {name} would be lost, because this process provides no services and "
-                f"{problem}; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
-                "application, or open the node with client=True"
-            )
+            raise self._stray_error(name)
+
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
             request = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
             try:
@@ -313,13 +290,29 @@ class Tasks(Handle):
                     f"may not have been enqueued; it is safe to retry with id={id!r}",
                     id=id,
                 ) from error
-            if result.verdicts[0] not in ("done", "ignored"):
+            verdict = result.verdicts[0]
+            # An ignored request is no error. Its ID was taken, and the handle is that task's.
+            if verdict not in ("done", "ignored"):
                 raise _enqueue_error(request, result)
+
         handle = TaskHandle[Any](self._store, self._results, id, contract)
-        handle.created = result.verdicts[0] == "done"
+        handle.created = verdict == "done"
         handle._is_known = True
         handle._is_original = not request.has_own_id
         return handle
+
+    def _stray_error(self, name: str) -> NoMemberError:
+        """Return the error for a script that is alone in a cluster where no task will ever run."""
+        data_dir = self._kernel.settings.data_dir
+        if data_dir is None:
+            problem = "hasn't joined a cluster"
+        else:
+            problem = f"no application has ever run in {data_dir.absolute()}"
+        return NoMemberError(
+            f"task {name} would be lost, because this process provides no services and "
+            f"{problem}; set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your "
+            "application, or open the node with client=True"
+        )
 
     @overload
     def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
@@ -450,6 +443,7 @@ class Tasks(Handle):
         state: TaskState | None,
         timeout: float,
     ) -> int:
+        """Apply an action to a function's tasks, page by page, and return how many it changed."""
         require_seconds("timeout", timeout)
         name = _name_of(task)
         if name is None:
@@ -457,8 +451,10 @@ class Tasks(Handle):
         self._kernel.access.require("task.write", name)
         request = SelectTasks(frozenset([name]), _states_among(STATES_BY_ACTION[action], state))
         count = 0
+        # Once there is progress, an error must no longer claim that the call had no effect.
         with MultiStepChange() as change:
             while (reading := await self._inspector.read(request, timeout)).selected:
+                # Passing `state` spares a task that has left that state since it was selected.
                 changes = [ChangeTask(each.id, name, action, state) for each in reading.selected]
                 for batch in in_batches(changes, lambda each: (encode(each),)):
                     result = await self._store.submit(batch, timeout)
@@ -467,6 +463,8 @@ class Tasks(Handle):
                         change.progress = f"{count} tasks of {name} have been changed"
                     if "full" in result.verdicts:
                         raise quota_error(f"cannot retry the tasks of {name}", result.largest)
+                # A retried task gets a new serial number. Without `until`, it could fail again and
+                # be selected again, forever.
                 request = msgspec.structs.replace(
                     request, after=reading.selected[-1].serial, until=reading.last_serial
                 )
@@ -516,312 +514,6 @@ class TaskEnqueuer(Handle):
         return await self._enqueue(contract, contract.encode_call(arguments, keywords))
 
 
-class TaskHandle(Handle, Generic[R]):
-    """A reference to an enqueued task, as returned by `Tasks.enqueue` and `Tasks.get`.
-
-    Don't instantiate this class yourself.
-
-    A handle holds no resources, and dropping it doesn't affect the task. Cancelling `status`,
-    `details` or `result` has no side effects, whereas the other methods may still take effect.
-
-    Example:
-        >>> mailer = microos.Service("mailer")
-        >>> @mailer.task
-        ... async def remind(order_id: str) -> None: ...
-        >>> handle = await node.tasks.enqueue(remind, "o-1", id="remind-o-1", delay=3600)
-        >>> await node.tasks.get("remind-o-1").cancel()
-        True
-        >>> (await handle.status()).state
-        'cancelled'
-    """
-
-    id: str
-    """The ID of the task, which `Tasks.get` accepts on any node."""
-    created: bool
-    """Whether the `enqueue` call that returned this handle stored a new task or replaced one. It is
-    False if a task with the same ID already existed, and for a handle from `Tasks.get`.
-    """
-
-    def __init__(
-        self, store: TaskStore, results: TaskResults, id: str, contract: TypedContract | None
-    ) -> None:
-        self.id = id
-        self.created = False
-        self._store = store
-        self._results = results
-        self._clock = store.kernel.runtime.clock
-        self._contract = contract
-        self._reference = TaskReference(id, None if contract is None else contract.name)
-        self._is_known = False
-        """Whether the task has been seen to exist, so that it may have run even if it is gone."""
-        self._is_original = False
-        """Whether this handle's `enqueue` generated the ID, and the handle hasn't freed it."""
-
-    def __repr__(self) -> str:
-        return f"<TaskHandle {self.id}>"
-
-    async def status(self, *, timeout: float = TIMEOUT) -> TaskStatus:
-        """Return the task's current state.
-
-        Args:
-            timeout: Seconds to wait for a response. Defaults to 5.
-
-        Raises:
-            RejectedError: With reason `unknown_task`, if there is no such task or it has expired.
-            UnauthorizedError: If the access policy denies `task.read/NAME`.
-            NoQuorumError: If no member responds in time.
-        """
-        require_seconds("timeout", timeout)
-        return (await self._find(self._clock.now() + timeout)).status
-
-    async def details(self, *, timeout: float = TIMEOUT) -> TaskDetails:
-        """Return the task's status, arguments, result and traceback, and each attempt's error.
-
-        Args:
-            timeout: Seconds to wait for a response. Defaults to 5.
-
-        Raises:
-            RejectedError, UnauthorizedError, NoQuorumError: As for `status`.
-        """
-        require_seconds("timeout", timeout)
-        found = await self._find(self._clock.now() + timeout, wants_record=True)
-        task = found.record
-        assert task is not None
-        return TaskDetails(
-            status=found.status,
-            arguments=_arguments_by_name(task.payload),
-            result=_untyped(task.data) if task.state == "succeeded" else None,
-            traceback=task.traceback,
-            history=[TaskAttempt(*each) for each in task.history],
-            after=[id_of(key) for key in task.after],
-            expires=task.expires or 0.0,
-            trace=task.span[:16].hex(),
-        )
-
-    @in_caller
-    async def result(self, *, timeout: float = inf) -> R:
-        """Wait for the task to finish, and return its result or raise its error.
-
-        Only `RejectedError` means that the task had no effect.
-
-        Args:
-            timeout: Seconds to wait. By default there is no limit. Looking up the state of a task
-                that hasn't finished by then can take up to one more second.
-
-        Raises:
-            UncertainError: If the task hasn't finished in time, which doesn't cancel it, or its
-                outcome can't be found out.
-            RemoteError: If the task has run, but has no result. The reason is `handler` for an
-                exception, and otherwise `timeout`, `crashed`, `interrupted`, `cancelled`,
-                `expired`, or `dropped` if the result was too large or had to make room.
-            RejectedError: If the function raised one on its only attempt, or if the task never
-                started. The reason is then `cancelled`, `expired`, `dependency`, `bad_request` if
-                the function's signature has changed, or `unknown_task` as for `status`.
-            UnauthorizedError: If the access policy denies `task.read/NAME`.
-            RuntimeError: If a `def` task would wait, which could deadlock its worker.
-        """
-        require_seconds("timeout", timeout)
-        running = running_attempt.get()
-        if running is not None and running.is_blocking and timeout > 0:
-            outcome = await in_node(self._require_finished())
-        else:
-            outcome = await in_node(self._wait(timeout))
-        if outcome.state == "succeeded" and outcome.data:
-            result: R = (self._contract or UNTYPED).decode(outcome.data)
-            return result
-        _raise_for(self.id, outcome)
-
-    async def cancel(self, *, timeout: float = TIMEOUT) -> bool:
-        """Cancel the task, whether it is waiting or running. Its ID can then be enqueued again.
-
-        A running attempt stops moments later: a child process is killed, and an `async def`
-        function is cancelled. A thread can't be stopped, but its node operations start to fail.
-
-        Args:
-            timeout: Seconds to wait for the cancellation to be committed. Defaults to 5.
-
-        Returns:
-            True if the task is now cancelled, and False if it has succeeded or failed.
-
-        Raises:
-            UnauthorizedError: If the access policy denies `task.write/NAME`.
-            NoQuorumError, UncertainError: As for `Tasks.enqueue`. It is safe to call this again.
-            RejectedError: As for `status`, if the handle came from `Tasks.get`.
-        """
-        return await self._change("cancel", timeout)
-
-    async def retry(self, *, timeout: float = TIMEOUT) -> bool:
-        """Enqueue a failed or cancelled task again, with its arguments and fresh budgets.
-
-        Args:
-            timeout: Seconds to wait for the change to be committed. Defaults to 5.
-
-        Returns:
-            False if there was nothing to do, because the task is in another state or its arguments
-            had to make room.
-
-        Raises:
-            LimitError: If the function's backlog has used up its share of `task.quota`.
-            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
-        """
-        return await self._change("retry", timeout)
-
-    async def delete(self, *, timeout: float = TIMEOUT) -> bool:
-        """Cancel the task if it is unfinished, and forget it, so that its ID is free again.
-
-        Args:
-            timeout: Seconds to wait for the change to be committed. Defaults to 5.
-
-        Returns:
-            False if there was no such task.
-
-        Raises:
-            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
-        """
-        return await self._change("delete", timeout)
-
-    async def reschedule(
-        self, *, delay: Duration | None = None, at: Instant | None = None, timeout: float = TIMEOUT
-    ) -> bool:
-        """Postpone a waiting task, or bring it forward.
-
-        Args:
-            delay: How long from now to hold the task back, in seconds or as a `timedelta`. By
-                default it runs as soon as possible.
-            at: When to run the task, as Unix time or an aware `datetime`, instead of `delay`.
-            timeout: Seconds to wait for the change to be committed. Defaults to 5.
-
-        Returns:
-            False if it is too late, because the task is running or has finished.
-
-        Raises:
-            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
-            TypeError, ValueError: If `delay` or `at` is invalid.
-        """
-        due = due_time(self._clock, delay, at) or None
-        request = RescheduleTask(self.id, await self._writable_name(timeout), due)
-        return "done" in (await self._store.submit([request], timeout)).verdicts
-
-    async def _change(self, action: TaskAction, timeout: float) -> bool:
-        self._is_original = False
-        request = ChangeTask(self.id, await self._writable_name(timeout), action)
-        result = await self._store.submit([request], timeout)
-        if "full" in result.verdicts:
-            raise quota_error(f"cannot retry task {self.id!r}", result.largest)
-        return "done" in result.verdicts
-
-    async def _writable_name(self, timeout: float) -> str:
-        require_seconds("timeout", timeout)
-        name = self._reference.name or (await self.status(timeout=timeout)).name
-        self._store.kernel.access.require("task.write", name)
-        return name
-
-    async def _require_finished(self) -> TaskOutcome:
-        # A task that the caller has just created is rejected even if it happens to be quick, so
-        # that the mistake shows in every test.
-        if not self.created:
-            found = await self._find_outcome(self._clock.now() + TIMEOUT)
-            if found.record is not None and found.record.state in FINISHED:
-                return outcome_of(found.record)
-        raise RuntimeError(
-            f"a `def` task can't wait for task {self.id!r}, because that task may need the "
-            "capacity that this one occupies; enqueue the rest of the work as a task of its own, "
-            "with after=[handle]"
-        )
-
-    async def _wait(self, timeout: float) -> TaskOutcome:
-        deadline = self._clock.now() + timeout
-        name = self._reference.name
-        while True:
-            if name is not None and self._clock.now() < deadline:
-                self._store.kernel.access.require("task.read", name)
-                with self._clock.timeout_at(deadline):
-                    outcome = await self._results.wait(name, self.id, is_original=self._is_original)
-                    if outcome is not None:
-                        return outcome
-            found = await self._find_outcome(max(deadline, self._clock.now()) + RESPONSE_GRACE)
-            status = found.status
-            if found.record is not None and status.state in FINISHED:
-                return outcome_of(found.record)
-            if self._clock.now() >= deadline:
-                raise UncertainError(
-                    f"task {self.id!r} ({status.name}) is still {status.state} after {timeout:g} s"
-                    + (f": {status.error}" if status.error else "; wait for its result again"),
-                    state=status.state,
-                )
-            name = status.name
-
-    async def _find_outcome(self, deadline: float) -> FoundTask:
-        """Like `_find`, but never raise an error that would deny that the task has run."""
-        try:
-            return await self._find(deadline, wants_record=True)
-        except (UnavailableError, RejectedError) as error:
-            has_vanished = error.reason == "unknown_task" and self._is_known
-            if isinstance(error, RejectedError) and not has_vanished:
-                raise
-            message = f"the outcome of task {self.id!r} is unknown: {error}"
-            raise UncertainError(message) from error
-
-    async def _find(self, deadline: float, *, wants_record: bool = False) -> FoundTask:
-        found = await self._store.find(TaskLookup(self._reference, wants_record), deadline)
-        if found is None:
-            raise RejectedError(
-                f"there is no task with the ID {self.id!r}; it was never enqueued, was deleted, or "
-                "finished more than `task.result_ttl` ago",
-                reason="unknown_task",
-            )
-        self._is_known = True
-        return found
-
-
-def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
-    """Raise the error for a task that has finished without a result."""
-    if outcome.state == "failed" and outcome.data:
-        failure = restore(_decode_error(outcome.data))
-        denies_effect = isinstance(failure, RejectedError | UnavailableError)
-        if not denies_effect or (outcome.attempts == 1 and isinstance(failure, RejectedError)):
-            raise failure from failure.__cause__
-        # The error speaks for the last attempt only.
-        message = f"task {id!r} failed after {outcome.attempts} attempts: {failure}"
-        raise RemoteError(message) from failure
-    message = {
-        "succeeded": f"task {id!r} succeeded, but its result is unavailable",
-        "failed": f"task {id!r} failed",
-        "cancelled": f"task {id!r} was cancelled",
-    }[outcome.state]
-    if outcome.error:
-        message += f": {outcome.error}"
-    may_have_run = outcome.attempts > 0 or outcome.reason == "dropped"
-    raise (RemoteError if may_have_run else RejectedError)(message, reason=outcome.reason)
-
-
-def _decode_error(data: bytes) -> MicroosError:
-    try:
-        return frame_to_error(_decode_failure(data))
-    except RemoteProtocolError as error:
-        return error
-
-
-def _untyped(data: bytes) -> Any:
-    """Decode a stored value for display. Any client can have sent it, so it may be malformed."""
-    try:
-        return UNTYPED.decode(data) if data else None
-    except (RemoteProtocolError, ValueError):
-        return "(cannot be decoded)"
-
-
-def _arguments_by_name(data: bytes) -> dict[str | int, Any]:
-    """Return the arguments in a request body (see `SentArguments`) by name, or else by position."""
-    body = _untyped(data) or []
-    sent: dict[str, Any] = body if isinstance(body, dict) else {"p": body}
-    try:
-        names = dict(enumerate(filter(None, sent.get("n", "").split(","))))
-        named = {names.get(index, index): value for index, value in enumerate([*sent.get("p", ())])}
-        return {**named, **sent.get("k", {})}
-    except (TypeError, AttributeError):
-        return {0: body}
-
-
 def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
     problem = f"cannot enqueue {request.name}"
     match result.verdicts[0]:
@@ -833,7 +525,8 @@ def _enqueue_error(request: EnqueueTask, result: TaskVerdicts) -> MicroosError:
             )
         case "unknown_dependency":
             ids = ", ".join(repr(each.id) for each in request.after[:3])
-            ids += ", …" if len(request.after) > 3 else ""
+            if len(request.after) > 3:
+                ids += ", …"
             return RejectedError(
                 f"{problem}: one of its dependencies ({ids}) doesn't exist, or is an ID that "
                 "several other services use; enqueue it first, and pass its handle",
@@ -852,8 +545,8 @@ def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, 
     """Raise the errors that `Tasks.enqueue` would raise for a task's arguments, without a node."""
     contract = _contract_of(task)
     rest = dict(keywords)
-    _, assumed = take_options(contract, len(arguments), rest, OPTION_NAMES)
-    _check_arguments(contract, contract.encode_call(arguments, rest, assumed))
+    _, assumed_options = take_options(contract, len(arguments), rest, OPTION_NAMES)
+    _check_arguments(contract, contract.encode_call(arguments, rest, assumed_options))
 
 
 def _check_arguments(contract: TypedContract, body: bytes) -> None:
@@ -928,12 +621,11 @@ def _name_of(task: Callable[..., Any] | str | None) -> str | None:
 
 def _contract_of(task: object) -> TypedContract:
     contract = getattr(task, DECLARATION, None)
-    is_handler = isinstance(contract, Endpoint) and contract.handler is task
-    if (
-        not isinstance(contract, TypedContract)
-        or contract.yields
-        or (is_handler and not getattr(contract, "is_task", False))
-    ):
+    # A stub may stand for any function, but a declared handler is known to be a task or not.
+    is_other_handler = (
+        isinstance(contract, Endpoint) and contract.handler is task and not contract.is_task
+    )
+    if not isinstance(contract, TypedContract) or contract.yields or is_other_handler:
         raise TypeError(
             f"{getattr(task, '__qualname__', task)!r} is not a task; decorate the function with "
             '@service.task, or pass microos.remote("service.function", returns=...)'

@@ -118,6 +118,7 @@ class TaskTimer:
                 await self._advance()
                 failures = 0
             except MicroosError as error:
+                # A single failure, or one that comes with losing the leadership, is no stall.
                 if failures and self._kernel.log.leads() and self._warnings.is_due("stalled"):
                     log_event(self._observe, "warning", "task.tasks_stalled", reason=str(error))
                 await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
@@ -137,10 +138,11 @@ class TaskTimer:
             return 0.0
         if state_machine.workers.suspected != self._suspected():
             return 0.0
-        next_uptime = min(
-            state_machine.next_allowed, state_machine.tasks.next_removal + REMOVAL_SLACK
-        )
-        return min(state_machine.next_due - self._clock.wall(), next_uptime - self._store.uptime())
+        # Due times are on the wall clock, whereas rate limits and retention are on the uptime.
+        next_removal = state_machine.tasks.next_removal + REMOVAL_SLACK
+        next_uptime = min(state_machine.next_allowed, next_removal)
+        until_due = state_machine.next_due - self._clock.wall()
+        return min(until_due, next_uptime - self._store.uptime())
 
     def _suspected(self) -> tuple[int, ...]:
         workers = self._state_machine.workers.state.workers
@@ -190,6 +192,7 @@ class TaskTimer:
         return self._warn_about_unserved()
 
     def _warn_about_unserved(self) -> float:
+        """Warn about queued tasks without a worker; return the seconds until the next warning."""
         now = self._clock.now()
         self._unserved_since = {
             name: self._unserved_since.get(name, now)

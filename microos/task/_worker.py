@@ -123,28 +123,34 @@ class TaskWorker:
 
     async def run(self) -> None:
         """Stay registered until the node stops, and then wait for the last outcomes."""
-        stopping = self._leases.stopping
         self._leases.expect_release(self)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._reporter.run)
             jobs = TaskPool(nursery, _propagate)
-            # It lasts as long as its session, so that no attempt is accepted a second time.
-            registration: _Registration | None = None
-            while not stopping.is_reached:
-                try:
-                    with stopping.cancels() as scope:
-                        session = await self._open_session()
-                    if not scope.cancel_called:
-                        if registration is None or registration.session is not session:
-                            registration = _Registration(session)
-                        await self._work(registration, jobs)
-                except MicroosError as error:
-                    self._report_problem(error)
-                    with stopping.cancels():
-                        await self._sleep(RETRY_DELAY)
+            await self._stay_registered(jobs)
             await self._wait_reported()
-            nursery.cancel_scope.cancel()
+            nursery.cancel_scope.cancel()  # The reporter never returns by itself.
         self._leases.settle(self)
+
+    async def _stay_registered(self, jobs: TaskPool) -> None:
+        """Work under one session after another, until the node stops."""
+        stopping = self._leases.stopping
+        registration: _Registration | None = None
+        while not stopping.is_reached:
+            try:
+                with stopping.cancels() as scope:
+                    session = await self._open_session()
+                if scope.cancel_called:
+                    continue
+                # A registration lasts as long as its session, even across errors. A new one would
+                # forget which attempts have been accepted, and accept them a second time.
+                if registration is None or registration.session is not session:
+                    registration = _Registration(session)
+                await self._work(registration, jobs)
+            except MicroosError as error:
+                self._report_problem(error)
+                with stopping.cancels():
+                    await self._sleep(RETRY_DELAY)
 
     async def _open_session(self) -> NodeSession:
         if self._kernel.access.is_token_pending:
@@ -207,6 +213,7 @@ class TaskWorker:
         news = await self._poll(registration, jobs)
         needs_loop = any(self._functions[each.name].endpoint.is_async for each in news.assigned)
         if needs_loop and not await self._is_loop_responsive():
+            # These tasks haven't been accepted yet, so pausing lets other workers have them.
             await self._pause(registration)
             await self._kernel.runtime.loop.wait_responsive()
             await self._register(registration)
@@ -276,21 +283,28 @@ class TaskWorker:
         assignment: Assignment,
         attempt: Attempt,
     ) -> None:
+        """Run an attempt, log its failure if it fails, and hand its outcome to the reporter."""
         try:
             # A process that resumes after a long pause can get here before it has been cancelled.
-            is_too_late = bool(registration.session.lost)
-            end = AttemptEnd(AttemptOutcome("unstarted")) if is_too_late else await attempt.run()
+            # By then, the task may be running on another worker.
+            if registration.session.lost:
+                end = AttemptEnd(AttemptOutcome("unstarted"))
+            else:
+                end = await attempt.run()
         finally:
             self._leases.drop(attempt)
-        if end.is_error and assignment.fence not in registration.cancelled_fences:
+
+        was_cancelled = assignment.fence in registration.cancelled_fences
+        if end.is_error and not was_cancelled:
             # A child can't report its own death, and Sentry may be initialized only in its parent.
             with sentry.isolated(assignment.name):
                 await report_failure(assignment, end)
             self._log(assignment, end)
+
         outcome = self._outcome_of(assignment, end)
         report = FinishAttempt(assignment.id, assignment.name, assignment.fence, outcome)
         forget = partial(self._forget, registration, assignment.fence)
-        self._reporter.add(OutcomeReport(report, registration.session.history, forget))
+        self._reporter.add(OutcomeReport(report, registration.session.history, on_done=forget))
 
     def _forget(self, registration: _Registration, fence: int) -> None:
         del registration.attempts[fence]
@@ -302,6 +316,7 @@ class TaskWorker:
             self._reported.unpark_all()
 
     def _outcome_of(self, assignment: Assignment, end: AttemptEnd) -> AttemptOutcome:
+        """Return the outcome to report, which for a failure includes the time of its retry."""
         outcome = end.outcome
         if outcome.kind not in ("failed", "crashed"):
             return outcome
@@ -431,14 +446,15 @@ class _ProgressReporter:
         clock = self._kernel.runtime.clock
         assignment = self._assignment
         while self._has_news:
+            # The flag is cleared first, so that news that arrives during the commit is sent next.
             self._has_news = False
             update = UpdateAttempt(
-                assignment.id,
-                assignment.name,
-                assignment.fence,
-                self._progress,
-                self._message,
-                self._is_overdue,
+                id=assignment.id,
+                name=assignment.name,
+                fence=assignment.fence,
+                progress=self._progress,
+                progress_message=self._message,
+                is_overdue=self._is_overdue,
             )
             if not await self._commit(update):
                 self._has_news = True

@@ -79,6 +79,7 @@ class WorkerTable:
                 self.offers.setdefault(function.name, {})[session] = function
             if any(function.uses_process for function in registration.functions):
                 hosts.setdefault(registration.host, []).append(session)
+        # The workers on one machine divide its CPUs, unless they have set `task.processes`.
         self._process_capacity: dict[int, int] = {}
         for sessions in hosts.values():
             for session in sessions:
@@ -110,8 +111,9 @@ class WorkerTable:
     def remove(self, session: int, now: float) -> None:
         """Remove a worker whose attempts have all been released."""
         del self.state.workers[session]
-        registrations = (worker.registration for worker in self.state.workers.values())
-        declared = {each.name for registration in registrations for each in registration.functions}
+        declared: set[str] = set()
+        for worker in self.state.workers.values():
+            declared.update(function.name for function in worker.registration.functions)
         # A rate limit must hold even if a function's only worker is replaced.
         self.state.turns = {
             name: turn
@@ -158,14 +160,19 @@ class WorkerTable:
             is_isolated: Whether the task was running on several workers that died. A worker gets
                 only one such task at a time, so that the culprit can't take the others with it.
         """
-        workers = self.state.workers
-        candidates = [
-            (len(workers[session].attempts), workers[session].last_fence, session)
-            for session, function in self.offers[name].items()
-            if self._has_capacity(session, function)
-            if not (is_isolated and self._isolated_on[session])
-        ]
-        return min(candidates)[2] if candidates else None
+        candidates: list[tuple[int, int, int]] = []
+        for session, function in self.offers[name].items():
+            if not self._has_capacity(session, function):
+                continue
+            if is_isolated and self._isolated_on[session]:
+                continue
+            # Among equally busy workers, the one whose last assignment is the oldest wins.
+            worker = self.state.workers[session]
+            candidates.append((len(worker.attempts), worker.last_fence, session))
+        if not candidates:
+            return None
+        _, _, chosen = min(candidates)
+        return chosen
 
     def _has_capacity(self, session: int, function: FunctionSpec) -> bool:
         if self.state.workers[session].is_suspected:

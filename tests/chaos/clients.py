@@ -38,7 +38,7 @@ from microos.errors import (
 )
 from microos.kv._bucket import Bucket
 from microos.sync._lock import Lease
-from microos.task._tasks import RESPONSE_GRACE
+from microos.task._handle import RESPONSE_GRACE
 from tests.chaos.checkers import is_final_failure
 from tests.chaos.history import STALL, Operation, Recorder
 from tests.chaos.service import GROUP, TOPIC, in_child, in_loop

@@ -434,3 +434,34 @@ def test_a_replica_that_restarts_from_any_snapshot_stays_identical(seed: int) ->
                 driver.advance(seconds)
 
         assert restarted.state_machine.snapshot() == steady.state_machine.snapshot()
+
+
+def test_only_the_clock_of_the_leader_makes_a_task_due(driver: Driver) -> None:
+    driver.enqueue("t", due=50.0)
+
+    driver.execute(TaskBatch((EnqueueTask("other", NAME, b""),), time=1000.0))
+    assert driver["t"].state == "scheduled"
+
+    driver.advance(50.0)
+    assert driver["t"].state == "queued"
+
+
+def test_an_unfinished_task_outlasts_the_retention_period_and_the_quota(driver: Driver) -> None:
+    driver.register(1, FunctionSpec(NAME))
+    driver.enqueue("running")
+    driver.enqueue("queued")
+
+    driver.limits = TaskLimits(quota=1, result_ttl=TTL)
+    driver.advance(2 * TTL)
+
+    assert (driver["running"].state, driver["queued"].state) == ("running", "queued")
+
+
+def test_a_suspected_worker_keeps_its_tasks(driver: Driver) -> None:
+    driver.register(1, FunctionSpec(NAME))
+    driver.enqueue("t")
+    driver.register(2, FunctionSpec(NAME))
+
+    driver.execute(AdvanceTasks(driver.time, driver.limits, suspected=(1,)))
+
+    assert (driver.running(1), driver.running(2)) == (["t"], [])

@@ -22,8 +22,8 @@ from microos.errors import RejectedError
 from microos.integrations._frameworks import logger
 from microos.settings import Settings
 from microos.task._current import running_attempt
+from microos.task._handle import TaskHandle
 from microos.task._record import FINISHED
-from microos.task._tasks import TaskHandle
 
 POLL_INTERVAL = 0.005
 """Seconds between checks of whether a task has run."""

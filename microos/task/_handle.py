@@ -1,0 +1,381 @@
+"""`TaskHandle`, through which an application follows and changes one task.
+
+An error from `result` says whether the task may have run. Only `RejectedError` denies that, so an
+outage or a rejection of just the last attempt is reported as `UncertainError` or `RemoteError`.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import (
+    Any,
+    Generic,
+    NoReturn,
+    TypeVar,
+)
+
+from microos._base.arguments import require_seconds
+from microos._base.codec import Decoder
+from microos._endpoints.endpoint import TypedContract
+from microos._execution.handle import Handle, in_caller, in_node
+from microos._values import UNTYPED
+from microos._values.times import Duration, Instant
+from microos.errors import (
+    MicroosError,
+    RejectedError,
+    RemoteError,
+    RemoteProtocolError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.router._error_classes import restore
+from microos.rpc.failure import frame_to_error
+from microos.rpc.messages import FailureFrame
+from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
+from microos.task._current import running_attempt
+from microos.task._record import (
+    FINISHED,
+    TaskAttempt,
+    TaskDetails,
+    TaskReference,
+    TaskStatus,
+    id_of,
+)
+from microos.task._results import TaskOutcome, TaskResults, outcome_of
+from microos.task._store import FoundTask, TaskLookup, TaskStore
+from microos.task._submission import due_time, quota_error
+
+R = TypeVar("R")
+
+TIMEOUT = 5.0
+"""The default timeout for reads and writes, in seconds."""
+
+RESPONSE_GRACE = 1.0
+"""Seconds beyond its timeout for which `result` waits for a member to report the task's state."""
+
+_decode_failure: Decoder[FailureFrame] = Decoder(FailureFrame)
+
+
+class TaskHandle(Handle, Generic[R]):
+    """A reference to an enqueued task, as returned by `Tasks.enqueue` and `Tasks.get`.
+
+    Don't instantiate this class yourself.
+
+    A handle holds no resources, and dropping it doesn't affect the task. Cancelling `status`,
+    `details` or `result` has no side effects, whereas the other methods may still take effect.
+
+    Example:
+        >>> mailer = microos.Service("mailer")
+        >>> @mailer.task
+        ... async def remind(order_id: str) -> None: ...
+        >>> handle = await node.tasks.enqueue(remind, "o-1", id="remind-o-1", delay=3600)
+        >>> await node.tasks.get("remind-o-1").cancel()
+        True
+        >>> (await handle.status()).state
+        'cancelled'
+    """
+
+    id: str
+    """The ID of the task, which `Tasks.get` accepts on any node."""
+    created: bool
+    """Whether the `enqueue` call that returned this handle stored a new task or replaced one. It is
+    False if a task with the same ID already existed, and for a handle from `Tasks.get`.
+    """
+
+    def __init__(
+        self, store: TaskStore, results: TaskResults, id: str, contract: TypedContract | None
+    ) -> None:
+        self.id = id
+        self.created = False
+        self._store = store
+        self._results = results
+        self._clock = store.kernel.runtime.clock
+        self._contract = contract
+        self._reference = TaskReference(id, None if contract is None else contract.name)
+        self._is_known = False
+        """Whether the task has been seen to exist, so that it may have run even if it is gone."""
+        self._is_original = False
+        """Whether this handle's `enqueue` generated the ID, and the handle hasn't freed it."""
+
+    def __repr__(self) -> str:
+        return f"<TaskHandle {self.id}>"
+
+    async def status(self, *, timeout: float = TIMEOUT) -> TaskStatus:
+        """Return the task's current state.
+
+        Args:
+            timeout: Seconds to wait for a response. Defaults to 5.
+
+        Raises:
+            RejectedError: With reason `unknown_task`, if there is no such task or it has expired.
+            UnauthorizedError: If the access policy denies `task.read/NAME`.
+            NoQuorumError: If no member responds in time.
+        """
+        require_seconds("timeout", timeout)
+        return (await self._find(self._clock.now() + timeout)).status
+
+    async def details(self, *, timeout: float = TIMEOUT) -> TaskDetails:
+        """Return the task's status, arguments, result and traceback, and each attempt's error.
+
+        Args:
+            timeout: Seconds to wait for a response. Defaults to 5.
+
+        Raises:
+            RejectedError, UnauthorizedError, NoQuorumError: As for `status`.
+        """
+        require_seconds("timeout", timeout)
+        found = await self._find(self._clock.now() + timeout, wants_record=True)
+        task = found.record
+        assert task is not None
+        return TaskDetails(
+            status=found.status,
+            arguments=_arguments_by_name(task.payload),
+            result=_untyped(task.data) if task.state == "succeeded" else None,
+            traceback=task.traceback,
+            history=[TaskAttempt(*each) for each in task.history],
+            after=[id_of(key) for key in task.after],
+            expires=task.expires or 0.0,
+            trace=task.span[:16].hex(),
+        )
+
+    @in_caller
+    async def result(self, *, timeout: float = inf) -> R:
+        """Wait for the task to finish, and return its result or raise its error.
+
+        Only `RejectedError` means that the task had no effect.
+
+        Args:
+            timeout: Seconds to wait. By default there is no limit. Looking up the state of a task
+                that hasn't finished by then can take up to one more second.
+
+        Raises:
+            UncertainError: If the task hasn't finished in time, which doesn't cancel it, or its
+                outcome can't be found out.
+            RemoteError: If the task has run, but has no result. The reason is `handler` for an
+                exception, and otherwise `timeout`, `crashed`, `interrupted`, `cancelled`,
+                `expired`, or `dropped` if the result was too large or had to make room.
+            RejectedError: If the function raised one on its only attempt, or if the task never
+                started. The reason is then `cancelled`, `expired`, `dependency`, `bad_request` if
+                the function's signature has changed, or `unknown_task` as for `status`.
+            UnauthorizedError: If the access policy denies `task.read/NAME`.
+            RuntimeError: If a `def` task would wait, which could deadlock its worker.
+        """
+        require_seconds("timeout", timeout)
+        running = running_attempt.get()
+        is_blocking_task = running is not None and running.is_blocking
+        if is_blocking_task and timeout > 0:
+            outcome = await in_node(self._require_finished())
+        else:
+            outcome = await in_node(self._wait(timeout))
+        if outcome.state == "succeeded" and outcome.data:
+            # Decoding can run application code, so it happens here rather than in the node's
+            # thread.
+            result: R = (self._contract or UNTYPED).decode(outcome.data)
+            return result
+        _raise_for(self.id, outcome)
+
+    async def cancel(self, *, timeout: float = TIMEOUT) -> bool:
+        """Cancel the task, whether it is waiting or running. Its ID can then be enqueued again.
+
+        A running attempt stops moments later: a child process is killed, and an `async def`
+        function is cancelled. A thread can't be stopped, but its node operations start to fail.
+
+        Args:
+            timeout: Seconds to wait for the cancellation to be committed. Defaults to 5.
+
+        Returns:
+            True if the task is now cancelled, and False if it has succeeded or failed.
+
+        Raises:
+            UnauthorizedError: If the access policy denies `task.write/NAME`.
+            NoQuorumError, UncertainError: As for `Tasks.enqueue`. It is safe to call this again.
+            RejectedError: As for `status`, if the handle came from `Tasks.get`.
+        """
+        return await self._change("cancel", timeout)
+
+    async def retry(self, *, timeout: float = TIMEOUT) -> bool:
+        """Enqueue a failed or cancelled task again, with its arguments and fresh budgets.
+
+        Args:
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Returns:
+            False if there was nothing to do, because the task is in another state or its arguments
+            had to make room.
+
+        Raises:
+            LimitError: If the function's backlog has used up its share of `task.quota`.
+            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
+        """
+        return await self._change("retry", timeout)
+
+    async def delete(self, *, timeout: float = TIMEOUT) -> bool:
+        """Cancel the task if it is unfinished, and forget it, so that its ID is free again.
+
+        Args:
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Returns:
+            False if there was no such task.
+
+        Raises:
+            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
+        """
+        return await self._change("delete", timeout)
+
+    async def reschedule(
+        self, *, delay: Duration | None = None, at: Instant | None = None, timeout: float = TIMEOUT
+    ) -> bool:
+        """Postpone a waiting task, or bring it forward.
+
+        Args:
+            delay: How long from now to hold the task back, in seconds or as a `timedelta`. By
+                default it runs as soon as possible.
+            at: When to run the task, as Unix time or an aware `datetime`, instead of `delay`.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Returns:
+            False if it is too late, because the task is running or has finished.
+
+        Raises:
+            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
+            TypeError, ValueError: If `delay` or `at` is invalid.
+        """
+        due = due_time(self._clock, delay, at) or None
+        request = RescheduleTask(self.id, await self._writable_name(timeout), due)
+        return "done" in (await self._store.submit([request], timeout)).verdicts
+
+    async def _change(self, action: TaskAction, timeout: float) -> bool:
+        # The change may free the ID, after which this handle must find whichever task has it.
+        self._is_original = False
+        request = ChangeTask(self.id, await self._writable_name(timeout), action)
+        result = await self._store.submit([request], timeout)
+        if "full" in result.verdicts:
+            raise quota_error(f"cannot retry task {self.id!r}", result.largest)
+        return "done" in result.verdicts
+
+    async def _writable_name(self, timeout: float) -> str:
+        require_seconds("timeout", timeout)
+        name = self._reference.name or (await self.status(timeout=timeout)).name
+        self._store.kernel.access.require("task.write", name)
+        return name
+
+    async def _require_finished(self) -> TaskOutcome:
+        # A task that the caller has just created is rejected even if it happens to be quick, so
+        # that the mistake shows in every test.
+        if not self.created:
+            found = await self._find_outcome(self._clock.now() + TIMEOUT)
+            if found.record is not None and found.record.state in FINISHED:
+                return outcome_of(found.record)
+        raise RuntimeError(
+            f"a `def` task can't wait for task {self.id!r}, because that task may need the "
+            "capacity that this one occupies; enqueue the rest of the work as a task of its own, "
+            "with after=[handle]"
+        )
+
+    async def _wait(self, timeout: float) -> TaskOutcome:
+        """Wait for the task's outcome, or raise `UncertainError` if it doesn't finish in time."""
+        deadline = self._clock.now() + timeout
+        name = self._reference.name
+        while True:
+            # Usually, a shared long poll delivers the outcome. It needs the function's name, which
+            # a handle that has only an ID learns from the lookup below.
+            if name is not None and self._clock.now() < deadline:
+                self._store.kernel.access.require("task.read", name)
+                with self._clock.timeout_at(deadline):
+                    outcome = await self._results.wait(name, self.id, is_original=self._is_original)
+                    if outcome is not None:
+                        return outcome
+
+            # The lookup may outlast the deadline, so that even a timeout of 0 finds the task's
+            # outcome, or can say what state it is in.
+            found = await self._find_outcome(max(deadline, self._clock.now()) + RESPONSE_GRACE)
+            status = found.status
+            if found.record is not None and status.state in FINISHED:
+                return outcome_of(found.record)
+            if self._clock.now() >= deadline:
+                advice = f": {status.error}" if status.error else "; wait for its result again"
+                raise UncertainError(
+                    f"task {self.id!r} ({status.name}) is still {status.state} after "
+                    f"{timeout:g} s{advice}",
+                    state=status.state,
+                )
+            name = status.name
+
+    async def _find_outcome(self, deadline: float) -> FoundTask:
+        """Like `_find`, but never raise an error that would deny that the task has run."""
+        try:
+            return await self._find(deadline, wants_record=True)
+        except (UnavailableError, RejectedError) as error:
+            has_vanished = error.reason == "unknown_task" and self._is_known
+            if isinstance(error, RejectedError) and not has_vanished:
+                raise
+            message = f"the outcome of task {self.id!r} is unknown: {error}"
+            raise UncertainError(message) from error
+
+    async def _find(self, deadline: float, *, wants_record: bool = False) -> FoundTask:
+        found = await self._store.find(TaskLookup(self._reference, wants_record), deadline)
+        if found is None:
+            raise RejectedError(
+                f"there is no task with the ID {self.id!r}; it was never enqueued, was deleted, or "
+                "finished more than `task.result_ttl` ago",
+                reason="unknown_task",
+            )
+        self._is_known = True
+        return found
+
+
+def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
+    """Raise the error for a task that has finished without a result."""
+    if outcome.state == "failed" and outcome.data:  # The last attempt's error was stored.
+        failure = restore(_decode_error(outcome.data))
+        denies_effect = isinstance(failure, RejectedError | UnavailableError)
+        was_rejected_outright = outcome.attempts == 1 and isinstance(failure, RejectedError)
+        if denies_effect and not was_rejected_outright:
+            # The error speaks for the last attempt only, and an earlier one may have had an effect.
+            message = f"task {id!r} failed after {outcome.attempts} attempts: {failure}"
+            raise RemoteError(message) from failure
+        raise failure from failure.__cause__
+
+    message = {
+        "succeeded": f"task {id!r} succeeded, but its result is unavailable",
+        "failed": f"task {id!r} failed",
+        "cancelled": f"task {id!r} was cancelled",
+    }[outcome.state]
+    if outcome.error:
+        message += f": {outcome.error}"
+    # A task whose record was dropped no longer knows how many attempts it had.
+    may_have_run = outcome.attempts > 0 or outcome.reason == "dropped"
+    if may_have_run:
+        raise RemoteError(message, reason=outcome.reason)
+    raise RejectedError(message, reason=outcome.reason)
+
+
+def _decode_error(data: bytes) -> MicroosError:
+    try:
+        return frame_to_error(_decode_failure(data))
+    except RemoteProtocolError as error:
+        return error
+
+
+def _untyped(data: bytes) -> Any:
+    """Decode a stored value for display. Any client can have sent it, so it may be malformed."""
+    try:
+        return UNTYPED.decode(data) if data else None
+    except (RemoteProtocolError, ValueError):
+        return "(cannot be decoded)"
+
+
+def _arguments_by_name(data: bytes) -> dict[str | int, Any]:
+    """Return the arguments in a request body (see `SentArguments`) by name, or else by position."""
+    body = _untyped(data) or []
+    sent: dict[str, Any] = body if isinstance(body, dict) else {"p": body}
+    try:
+        names = [name for name in sent.get("n", "").split(",") if name]
+        arguments: dict[str | int, Any] = {}
+        for position, value in enumerate(sent.get("p", ())):
+            label = names[position] if position < len(names) else position
+            arguments[label] = value
+        return {**arguments, **sent.get("k", {})}
+    except (TypeError, AttributeError):  # The body is malformed, so show it as it is.
+        return {0: body}
