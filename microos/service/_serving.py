@@ -451,12 +451,12 @@ class _EndpointServer:
         self, limiter: RateLimiter, call: Call, incoming: IncomingCall
     ) -> tuple[Any, ...]:
         """Apply a keyed rate limit, before decoding the arguments if the key doesn't need them."""
-        arguments: tuple[Any, ...]
         key: object
         if self._endpoint.rate_key is not None:
-            key, arguments = await self._decode_keyed(incoming)
+            keyed: tuple[int, tuple[Any, ...]] = await self._decode_keyed(incoming)
+            key, decoded = keyed
             await limiter.admit(key, call.deadline)
-            return arguments
+            return decoded
         assert self._endpoint.limit is not None
         if self._endpoint.limit.key == BY_SERVICE:
             key = call.caller
@@ -464,7 +464,7 @@ class _EndpointServer:
             # The limit is by account, and all anonymous callers share one allowance.
             key = None if call.identity is None else call.identity.name
         await limiter.admit(key, call.deadline)
-        arguments = await self._decode(incoming)
+        arguments: tuple[Any, ...] = await self._decode(incoming)
         return arguments
 
     async def _run_decoded(
