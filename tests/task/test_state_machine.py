@@ -28,6 +28,7 @@ from microos.task._commands import (
     TaskBatch,
     TaskLimits,
     TaskOperation,
+    UpdateAttempt,
 )
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._record import TaskRecord, TaskReference, event_key, id_of, task_key
@@ -465,3 +466,18 @@ def test_a_suspected_worker_keeps_its_tasks(driver: Driver) -> None:
     driver.execute(AdvanceTasks(driver.time, driver.limits, suspected=(1,)))
 
     assert (driver.running(1), driver.running(2)) == (["t"], [])
+
+
+def test_an_earlier_attempt_cannot_change_a_task_that_has_had_another(driver: Driver) -> None:
+    driver.register(1, FunctionSpec(NAME, max_crashes=5))
+    driver.enqueue("t")
+    first_fence = driver["t"].fence
+    driver.register(2, FunctionSpec(NAME, max_crashes=5))
+    driver.lose(1)
+
+    driver.apply(UpdateAttempt("t", NAME, first_fence, 0.5, "", is_overdue=False))
+    assert driver["t"].progress is None
+
+    driver.lose(2)
+    driver.apply(FinishAttempt("t", NAME, first_fence, AttemptOutcome("succeeded")))
+    assert driver["t"].state == "queued"
