@@ -167,7 +167,7 @@ def tokens() -> list[str]:
     public = checker._public[key.id]
 
     def first() -> None:
-        checker._known.clear()
+        checker._identities.clear()
         checker._signed.clear()
         checker.verify(token)
 

@@ -161,10 +161,11 @@ class Accounts(Handle):
         account = StoredAccount(require_name(name), is_user=user)
         account = with_properties(account, scopes, login_scopes, redirects, metadata)
         self._state_machine.authorize_creation(account, self._access)
-        chosen = passwords.GeneratedSecret(self._driver.new_secret()) if secret is None else secret
-        account = await self._with_secret(account, chosen)
+        if secret is None:
+            secret = passwords.GeneratedSecret(self._driver.new_secret())
+        account = await self._with_secret(account, secret)
         await self._log.submit(CreateAccount(self._log.audit_context(), account), timeout)
-        return str(chosen)
+        return str(secret)  # A plain string, without the `GeneratedSecret` marker.
 
     async def update(
         self,
@@ -202,23 +203,28 @@ class Accounts(Handle):
         """
         self._driver.require_readable("account.update", ADMIN)
         current = self._stored(name)
-        account = with_properties(
-            current,
-            current.scopes if scopes is None else scopes,
-            current.login_scopes if login_scopes is None else login_scopes,
-            current.redirects if redirects is None else redirects,
-            current.metadata if metadata is None else metadata,
-        )
+        if scopes is None:
+            scopes = current.scopes
+        if login_scopes is None:
+            login_scopes = current.login_scopes
+        if redirects is None:
+            redirects = current.redirects
+        if metadata is None:
+            metadata = current.metadata
+        account = with_properties(current, scopes, login_scopes, redirects, metadata)
         if disabled is not None:
             account = msgspec.structs.replace(account, is_disabled=disabled)
         if secret is not None:
             account = await self._with_secret(account, secret)
         if is_administrator(current) and not is_administrator(account):
             self._require_other_admin(current.name)
+
         lost_scopes = {*current.scopes} - {*account.scopes}
         lost_login_scopes = {*current.login_scopes} - {*account.login_scopes}
-        ends = bool(secret is not None or disabled or lost_scopes or lost_login_scopes)
-        await self._log.submit(UpdateAccount(self._log.audit_context(), account, ends), timeout)
+        ends_tokens = bool(secret is not None or disabled or lost_scopes or lost_login_scopes)
+        # The account still has the version that we read, so a concurrent change makes this fail.
+        command = UpdateAccount(self._log.audit_context(), account, ends_tokens)
+        await self._log.submit(command, timeout)
 
     async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:
         """Delete an account and invalidate its tokens.
@@ -287,11 +293,13 @@ class Accounts(Handle):
                 f"cannot recover account {name!r}: incorrect cluster secret",
                 reason="unauthenticated",
             )
+        # The proof takes the place of the scope that these changes would otherwise need.
         with self._access.exempt():
             current = self._state_machine.accounts.get(require_name(name))
             if current is None:
                 return await self.create(name, scopes=[ADMIN], timeout=timeout)
-            secret, scopes = self._driver.new_secret(), {*current.scopes, ADMIN}
+            secret = self._driver.new_secret()
+            scopes = {*current.scopes, ADMIN}
             generated = passwords.GeneratedSecret(secret)
             await self.update(
                 name, secret=generated, scopes=scopes, disabled=False, timeout=timeout
@@ -300,7 +308,8 @@ class Accounts(Handle):
 
     def _require_other_admin(self, name: str) -> None:
         """Raise `RejectedError` if the policy is enforced and this is its only administrator."""
-        admins = [a.name for a in self._state_machine.accounts.values() if is_administrator(a)]
+        accounts = self._state_machine.accounts.values()
+        admins = [account.name for account in accounts if is_administrator(account)]
         if self._state_machine.mode == "enforce" and admins == [name]:
             raise RejectedError(
                 f"{name!r} is the last account with the scope {ADMIN!r}, so this change would "
@@ -314,7 +323,7 @@ class Accounts(Handle):
         elif secret or account.is_user:
             hash = await self._driver.secrets.hashed(account.name, secret)
         else:
-            hash = ""
+            hash = ""  # This is a public client.
         return msgspec.structs.replace(account, secret=hash)
 
 
@@ -358,6 +367,7 @@ def with_properties(
         metadata=dict(sorted((metadata or {}).items())),
     )
     try:
+        # msgspec checks the types and length limits only when it decodes, so make a round trip.
         return msgspec.convert(msgspec.to_builtins(changed), StoredAccount)
     except msgspec.ValidationError as error:
         raise ValueError(f"account {account.name!r}: {error}") from error

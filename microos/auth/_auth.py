@@ -17,7 +17,7 @@ a user carry the user's token instead.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
+from typing import Any, NamedTuple
 
 from microos._base.arguments import require_seconds, require_str
 from microos._cluster.consensus.ask_member.operations import MemberOperation
@@ -35,6 +35,16 @@ from microos.auth._logins import Logins, login_of
 from microos.auth._messages import AccountCredentials, IssueRequest, RevokeAccess, RevokeRequest
 from microos.auth._policy import AccessPolicy
 from microos.errors import RejectedError, UnauthorizedError
+
+
+class _RevocationTarget(NamedTuple):
+    """What revoking a token puts an end to."""
+
+    id: str
+    """The ID of the token's login, or of the token itself if it isn't part of a login."""
+    account: str
+    client: str
+    """The OAuth client to which the token was issued."""
 
 
 class Auth(Handle):
@@ -126,12 +136,14 @@ class Auth(Handle):
         require_list("audience", audience)
         if ttl is not None and not ttl >= 1.0:
             raise ValueError(f"ttl must be at least 1 s, got {ttl!r}")
+        if ttl is None:
+            ttl = self._kernel.settings.auth.token_ttl
         request = IssueRequest(
-            AccountCredentials(name, secret, self._secrets.client_address(address), user),
-            None if scopes is None else tuple(scopes),
-            self._kernel.settings.auth.token_ttl if ttl is None else ttl,
-            tuple(audience),
-            issuer,
+            AccountCredentials(name, secret, self._secrets.client_address(address), is_user=user),
+            scopes=None if scopes is None else tuple(scopes),
+            ttl=ttl,
+            audience=tuple(audience),
+            issuer=issuer,
         )
         return await self._issuer.request(request)
 
@@ -200,43 +212,54 @@ class Auth(Handle):
         """
         require_seconds("timeout", timeout)
         address = self._secrets.client_address(address)
-        credentials = None if client is None else AccountCredentials(client, secret, address, False)
+        credentials = None
+        if client is not None:
+            credentials = AccountCredentials(client, secret, address, is_user=False)
         await self._revoke.run(RevokeRequest(token, credentials), timeout)
 
     async def _revoke_here(self, request: RevokeRequest, timeout: float) -> bool:
         """Revoke a token, and return whether it was valid."""
         client = None if request.client is None else await self._secrets.identify(request.client)
-        if (provider := self._issuer.provider) and provider.is_issuer_of(request.token):
+        provider = self._issuer.provider
+        if provider is not None and provider.is_issuer_of(request.token):
             raise RejectedError(
                 f"the token was issued by {provider.settings.issuer}, so the cluster cannot revoke "
                 "it; end the session at the provider, and the token will stop working when it "
                 "expires"
             )
-        id = login_of(request.token)
-        if id is None:
-            identity = await self.introspect(request.token)
-            if identity is None:
-                return False
-            claims = tokens.claims_of(request.token)
-            id, name, owner = claims.get("sid") or claims["jti"], identity.name, identity.client
-        else:
-            if id not in self._state_machine.logins:
-                await self._log.catch_up()
-            login = self._state_machine.logins.get(id)
-            if login is None:
-                return False
-            name, owner = login.account, login.client
-        if client not in (None, owner):
+        target = await self._revocation_target(request.token)
+        if target is None:
+            return False
+        if client is not None and client != target.client:
             requester = self._state_machine.accounts.get(client)
-            # A public client has no secret, so its identity is unverified.
+            # The scope alone isn't enough, because anyone can claim to be a public client.
+            # `is_administrator` also requires the account to have a secret.
             if requester is None or not is_administrator(requester):
                 raise UnauthorizedError(
-                    f"the token was issued to {owner!r}, not to {client!r}",
+                    f"the token was issued to {target.client!r}, not to {client!r}",
                     reason="unauthorized_client",
                 )
-        command = RevokeAccess(self._log.audit_context(client or ""), id, name)
+        command = RevokeAccess(self._log.audit_context(client or ""), target.id, target.account)
         await self._log.submit(command, timeout)
         return True
+
+    async def _revocation_target(self, token: str) -> _RevocationTarget | None:
+        """Look up an access token or a refresh token, and return None if it is invalid."""
+        login_id = login_of(token)
+        if login_id is None:  # It isn't a refresh token.
+            identity = await self.introspect(token)
+            if identity is None:
+                return None
+            claims = tokens.claims_of(token)
+            id = claims.get("sid") or claims["jti"]
+            return _RevocationTarget(id, identity.name, identity.client)
+
+        if login_id not in self._state_machine.logins:
+            await self._log.catch_up()  # The user may just have logged in on another node.
+        login = self._state_machine.logins.get(login_id)
+        if login is None:
+            return None
+        return _RevocationTarget(login_id, login.account, login.client)
 
     async def token(self, *, timeout: float = TIMEOUT) -> str:
         """Return the access token of this node's service account (`auth.client_id`).

@@ -158,14 +158,14 @@ class ClusterCredentials(Handle):
             return ()
         return tuple(
             AdmittedMachine(
-                member.name,
-                member.node_id,
-                str(member.address),
-                member.services,
-                member.since,
-                member.revoked or None,
-                member.is_client,
-                member.revoked > 0,
+                name=member.name,
+                node=member.node_id,
+                address=str(member.address),
+                services=member.services,
+                joined=member.since,
+                revoked_at=member.revoked or None,
+                is_client=member.is_client,
+                is_revoked=member.revoked > 0,
             )
             for member in keys.members.values()
         )

@@ -38,8 +38,10 @@ class AccountAuthority(TokenAuthority):
 
     def cached_identity(self, token: str) -> Identity | None:
         provider = self._issuer.provider
-        if provider is not None and (identity := provider.cached_identity(token)):
-            return identity
+        if provider is not None:
+            identity = provider.cached_identity(token)
+            if identity is not None:
+                return identity
         return self._issuer.tokens.cached_identity(token)
 
     async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
@@ -91,6 +93,7 @@ class AuthDriver(Handle):
             kernel.keyring.on_change(self._on_secrets_changed)
         kernel.tasks.on_start(self._run)
         self._has_changed = trio.Event()
+        """Set when an untrusted client must ask a member about its tokens again."""
         if kernel.local.is_untrusted:
             kernel.tasks.on_start(self._confirm_tokens)
 
@@ -129,26 +132,31 @@ class AuthDriver(Handle):
         self._drop_invalid_tokens()
 
     def _drop_invalid_tokens(self) -> None:
+        """Replace this node's token, and end open streams, if their tokens are no longer valid."""
         self.own_token.revalidate()
-        for end, token in tuple(self._access.streams.items()):
+        provider = self.issuer.provider
+        for end_stream, token in tuple(self._access.streams.items()):
             try:
-                if (provider := self.issuer.provider) and provider.is_issuer_of(token):
+                if provider is not None and provider.is_issuer_of(token):
                     provider.verify_offline(token)
                 else:
                     self.issuer.tokens.verify(token)
             except tokens.UnconfirmedTokenError:
-                pass
+                pass  # `_confirm_tokens` asks a member, and then calls this method again.
             except UnauthorizedError:
-                end()
+                end_stream()
 
     async def _confirm_tokens(self) -> None:
         """After each change, ask a member about the tokens that this untrusted client is using."""
-        access, clock = self._access, self._kernel.runtime.clock
+        clock = self._kernel.runtime.clock
         while True:
             await self._has_changed.wait()
+            # Replace the event first, so that a change during the requests causes another round.
             self._has_changed = trio.Event()
             try:
-                for token in filter(None, [access.request_token(), *access.streams.values()]):
+                in_use = [self._access.request_token(), *self._access.streams.values()]
+                for token in filter(None, in_use):
+                    # The response is cached either way, and `_drop_invalid_tokens` acts on it.
                     with suppress(UnauthorizedError):
                         await self.issuer.inspect(token)
             except MicroosError:

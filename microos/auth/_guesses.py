@@ -37,16 +37,19 @@ from microos._base import limits
 from microos._base.networks import client_of, network_of
 from microos.errors import OverloadedError
 
-FAILURE_BURST, FAILURE_INTERVAL = 10, 10.0
-"""The failures that a client may have on one account in a burst, and the seconds between further
-attempts.
-"""
+FAILURE_BURST = 10
+"""The number of failures that a client may have on one account in a burst."""
 
-CLIENT_BURST, CLIENT_INTERVAL = 50, 5.0
-"""The same limit for one client's failures on all accounts."""
+FAILURE_INTERVAL = 10.0
+"""Seconds between the client's further attempts on that account."""
 
-ACCOUNT_BURST, ACCOUNT_INTERVAL = 30, FAILURE_INTERVAL
-"""The same limit for all clients' failures on one account. A single client can't reach it."""
+# The same limit for one client's failures on all accounts.
+CLIENT_BURST = 50
+CLIENT_INTERVAL = 5.0
+
+# The same limit for all clients' failures on one account. A single client can't reach it.
+ACCOUNT_BURST = 30
+ACCOUNT_INTERVAL = FAILURE_INTERVAL
 
 NETWORK_INTERVAL = 600.0
 """Seconds between a network's failures on an account that has reached its limit."""
@@ -81,10 +84,15 @@ class LeakyBuckets:
         return max(level + self._interval - self._capacity, 0.0)
 
     def add(self, key: object, now: float) -> None:
-        table, digest = self._empty_at, _digest(key)
-        table[digest] = min(max(table.pop(digest, now), now) + self._interval, now + self._capacity)
-        while next(iter(table.values())) <= now:
-            table.popitem(last=False)
+        """Add a failure to a bucket, and delete the least recent buckets if they have drained."""
+        digest = _digest(key)
+        # Removing the entry and inserting it again moves it to the end of the table.
+        empty_at = max(self._empty_at.pop(digest, now), now)
+        self._empty_at[digest] = min(empty_at + self._interval, now + self._capacity)
+        # Never delete a bucket that hasn't drained, or an attacker could reset it by failing with
+        # many other keys. The loop stops at the new entry at the latest.
+        while next(iter(self._empty_at.values())) <= now:
+            self._empty_at.popitem(last=False)
 
 
 class GuessLimiter:
@@ -107,32 +115,38 @@ class GuessLimiter:
         client, network = _identify(address)
         wait = self._pairs.wait((name, client), now)
         if not self.is_familiar(name, address):
+            # A full account bucket delays only the networks that have used up their one attempt,
+            # and so does the bucket that all unknown clients share.
             network_wait = self._networks.wait((name, network), now)
             account_wait = min(self._accounts.wait(name, now), network_wait)
             client_wait = self._clients.wait(client, now)
             if client is None:
                 client_wait = min(client_wait, network_wait)
             wait = max(wait, account_wait, client_wait)
-        _delay(wait, UNKNOWN_CLIENT_HINT if client is None else "")
+        _reject_if_waiting(wait, UNKNOWN_CLIENT_HINT if client is None else "")
 
     def record_failure(self, name: str, address: str | None, now: float) -> None:
         client, network = _identify(address)
-        is_unknown_and_limited = client is None and self._clients.wait(client, now)
-        if self._accounts.wait(name, now) or is_unknown_and_limited:
+        is_account_limited = self._accounts.wait(name, now) > 0
+        is_unknown_and_limited = client is None and self._clients.wait(client, now) > 0
+        if is_account_limited or is_unknown_and_limited:
+            # This was the one attempt that a network is granted despite a full bucket.
             self._networks.add((name, network), now)
         self._accounts.add(name, now)
         self._pairs.add((name, client), now)
         self._clients.add(client, now)
 
     def is_familiar(self, name: str, address: str | None) -> bool:
-        return _digest(_identify(address)[0]) in self._familiar.get(name, ())
+        client, _ = _identify(address)
+        return _digest(client) in self._familiar.get(name, ())
 
     def record_success(self, name: str, address: str | None) -> None:
         if address is None:
             return  # The next attempt without an address may come from anyone.
-        client = _digest(_identify(address)[0])
-        others = [each for each in self._familiar.pop(name, ()) if each != client]
-        self._familiar[name] = [client, *others][:FAMILIAR_MAX]
+        client, _ = _identify(address)
+        digest = _digest(client)
+        others = [other for other in self._familiar.pop(name, ()) if other != digest]
+        self._familiar[name] = [digest, *others][:FAMILIAR_MAX]
         if len(self._familiar) > limits.ACCOUNTS_MAX:  # Some of the accounts have been deleted.
             del self._familiar[next(iter(self._familiar))]
 
@@ -147,14 +161,16 @@ class MachineGuessLimiter:
 
     def check(self, name: str, machine: str, now: float) -> None:
         """Raise `OverloadedError` if the machine must wait before its next attempt."""
-        _delay(max(self._pairs.wait((name, machine), now), self._machines.wait(machine, now)))
+        _reject_if_waiting(
+            max(self._pairs.wait((name, machine), now), self._machines.wait(machine, now))
+        )
 
     def record_failure(self, name: str, machine: str, now: float) -> None:
         self._pairs.add((name, machine), now)
         self._machines.add(machine, now)
 
 
-def _delay(wait: float, hint: str = "") -> None:
+def _reject_if_waiting(wait: float, hint: str = "") -> None:
     if wait > 0.0:
         raise OverloadedError(
             f"too many failed login attempts; try again in {ceil(wait)} s{hint}",

@@ -177,30 +177,25 @@ class TokenIssuer:
             client: The OAuth client's account, if a user logged in through it.
             login: The ID of that login.
         """
-        allowed = dict.fromkeys(account.scopes if scopes is None else scopes)
-        if not set(account.scopes).issuperset(allowed):
-            missing = ", ".join(sorted(set(allowed) - set(account.scopes)))
+        if scopes is None:
+            scopes = account.scopes
+        granted = tuple(dict.fromkeys(scopes))
+        if missing := sorted(set(granted) - set(account.scopes)):
             raise UnauthorizedError(
-                f"the account {account.name!r} does not have the scope {missing}",
+                f"the account {account.name!r} does not have the scope {', '.join(missing)}",
                 reason="invalid_scope",
             )
         self._require_fresh_replica()
         keyring = self.keyring()
         key = await self._signing_key()
-        state_machine = self._log.state_machine
-        current = state_machine.accounts.get(account.name)
-        is_same = current is not None and current.valid_from == account.valid_from
-        if not is_same or (login and login not in state_machine.logins):
-            # The account was modified concurrently. A token signed now would be valid, even though
-            # the credentials used to request it have been invalidated.
-            raise UnauthorizedError(
-                f"the account {account.name!r} was modified concurrently; log in again",
-                reason="invalid_grant" if login else "invalid_client",
-            )
-        ttl = min(self._settings.token_ttl if ttl is None else ttl, ACCESS_TOKEN_TTL_MAX)
-        text = self.tokens.sign(
+        # There must be no checkpoint between this check and the signature.
+        self._require_unchanged(account, login)
+        if ttl is None:
+            ttl = self._settings.token_ttl
+        ttl = min(ttl, ACCESS_TOKEN_TTL_MAX)
+        access_token = self.tokens.sign(
             account,
-            tuple(allowed),
+            granted,
             key=key,
             keyring=keyring,
             id=self._kernel.runtime.entropy(12).hex(),
@@ -210,7 +205,23 @@ class TokenIssuer:
             ttl=ttl,
             issuer=issuer,
         )
-        return Token(text, int(ttl), tuple(allowed))
+        return Token(access_token, expires_in=int(ttl), scopes=granted)
+
+    def _require_unchanged(self, account: StoredAccount, login: str) -> None:
+        """Raise `UnauthorizedError` if an account's tokens or a login have just been invalidated.
+
+        A token carries the revision at which it is signed, so a token signed now would be valid,
+        even though the credentials that were used to request it no longer are.
+        """
+        state_machine = self._log.state_machine
+        current = state_machine.accounts.get(account.name)
+        is_invalidated = current is None or current.valid_from != account.valid_from
+        has_login_ended = bool(login) and login not in state_machine.logins
+        if is_invalidated or has_login_ended:
+            raise UnauthorizedError(
+                f"the account {account.name!r} was modified concurrently; log in again",
+                reason="invalid_grant" if login else "invalid_client",
+            )
 
     async def bind_own(self, token: str) -> str:
         """Return the copy of the service account's token that this node's calls carry."""
@@ -296,7 +307,7 @@ class TokenIssuer:
         """Return the current signing key, first rotating it if it is untrusted or too old."""
         newest = self._trusted_current_key()
         if newest and newest.created / 1000 + KEY_ROTATION_INTERVAL < self._clock.wall():
-            with suppress(UnavailableError):
+            with suppress(UnavailableError):  # The old key still works without a quorum.
                 await self.rotate(KEY_TIMEOUT)
         # A revocation may invalidate the new key while it is being committed.
         deadline = self._clock.now() + KEY_TIMEOUT
@@ -356,30 +367,36 @@ class TokenIssuer:
         except tokens.NewerTokenError:
             await self._log.catch_up()
         except tokens.UnknownKeyError:
-            async with self._looking_for_key:
-                # Rate-limit key lookups, because new signing keys are rare but an attacker can send
-                # tokens with arbitrary key IDs.
-                if self._clock.now() >= self._last_key_lookup + KEY_LOOKUP_INTERVAL:
-                    self._last_key_lookup = self._clock.now()
-                    await self._log.catch_up()
+            await self._look_for_new_keys()
             if not self._cluster_id:
                 reason = self._kernel.readiness.reason()
                 raise NoQuorumError(f"cannot verify tokens yet: {reason}") from None
+
+        # On a trusted node, the second check is final. Only an untrusted client goes on to ask a
+        # member, and it asks again if something is invalidated before the response arrives.
         deadline = self._clock.now() + TIMEOUT
         while True:
             with suppress(tokens.UnconfirmedTokenError):
                 return check(token)
-            # If something is invalidated during this request, the response is already out of date.
             request = ConfirmRequest(token, self._log.state_machine.invalidated)
             status = await self._confirm.run(request, deadline - self._clock.now())
             self.tokens.confirm(token, request.invalidated, status)
 
+    async def _look_for_new_keys(self) -> None:
+        """Catch up with the Raft log, at most once per `KEY_LOOKUP_INTERVAL`.
+
+        New signing keys are rare, but an attacker can send tokens with arbitrary key IDs. The lock
+        makes concurrent callers wait for a lookup that is in progress rather than skip it.
+        """
+        async with self._looking_for_key:
+            if self._clock.now() >= self._last_key_lookup + KEY_LOOKUP_INTERVAL:
+                self._last_key_lookup = self._clock.now()
+                await self._log.catch_up()
+
     async def _status_of(self, request: ConfirmRequest, timeout: float) -> TokenStatus:
         """Tell an untrusted client whether a token is valid. Holding the token is sufficient."""
-        if (
-            self._log.state_machine.invalidated < request.invalidated
-            and not await self._log.catch_up()
-        ):
+        is_behind_client = self._log.state_machine.invalidated < request.invalidated
+        if is_behind_client and not await self._log.catch_up():
             raise NoQuorumError(f"node {self._kernel.name!r} is behind and cannot catch up")
         try:
             identity = await self._check(self.tokens.inspect, request.token)
@@ -387,7 +404,7 @@ class TokenIssuer:
             if error.facts.get("problem") != "revoked":
                 raise
             return TokenStatus(revocation=str(error))
-        return TokenStatus(tuple(sorted(identity.held)))
+        return TokenStatus(held=tuple(sorted(identity.held)))
 
 
 def _require_meant_for(identity: Identity, recipient: TokenRecipient | None) -> None:

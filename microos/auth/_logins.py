@@ -147,7 +147,7 @@ class Logins(Handle):
         require_list("scopes", scopes)
         require_seconds("timeout", timeout)
         address = self._driver.secrets.client_address(address)
-        user = AccountCredentials(name, password, address, True, device)
+        user = AccountCredentials(name, password, address, is_user=True, device=device)
         request = AuthorizeRequest(ClientRequest(client, redirect), user, tuple(scopes), challenge)
         return await self._authorize.run(request, timeout)
 
@@ -183,7 +183,7 @@ class Logins(Handle):
         """
         require_seconds("timeout", timeout)
         address = self._driver.secrets.client_address(address)
-        credentials = AccountCredentials(client, secret, address, False)
+        credentials = AccountCredentials(client, secret, address, is_user=False)
         request = ExchangeRequest(credentials, code, redirect, verifier, issuer)
         return await self._exchange.run(request, timeout)
 
@@ -219,14 +219,15 @@ class Logins(Handle):
         require_list("scopes", scopes)
         require_seconds("timeout", timeout)
         address = self._driver.secrets.client_address(address)
-        credentials = AccountCredentials(client, secret, address, False)
+        credentials = AccountCredentials(client, secret, address, is_user=False)
         subset = None if scopes is None else tuple(scopes)
         return await self._refresh.run(RefreshRequest(credentials, token, subset, issuer), timeout)
 
     # The remaining methods run on a node that holds the accounts.
 
     async def _client_scopes_here(self, request: ClientRequest, timeout: float) -> list[str]:
-        name, redirect = normalize_name(request.client), _without_port(request.redirect)
+        name = normalize_name(request.client)
+        redirect = _without_port(request.redirect)
         if name not in self._state_machine.accounts:
             await self._log.catch_up()
         client = self._state_machine.accounts.get(name)
@@ -244,21 +245,21 @@ class Logins(Handle):
 
     async def _authorize_here(self, request: AuthorizeRequest, timeout: float) -> str:
         client = request.client
-        check_login_scopes(
-            client.client, request.scopes, await self._client_scopes_here(client, timeout)
-        )
-        if request.user.secret is None:
-            user = self._accounts._stored(await self._driver.secrets.identify(request.user))
+        allowed = await self._client_scopes_here(client, timeout)
+        check_login_scopes(client.client, request.scopes, allowed)
+        if request.user.secret is None:  # The caller vouches for the user.
+            name = await self._driver.secrets.identify(request.user)
+            user = self._accounts._stored(name)
         else:
             user = await self._driver.secrets.authenticate(request.user)
         code = self._driver.new_secret()
         record = AuthorizationCode(
-            tokens.digest(code),
-            normalize_name(client.client),
-            user.name,
-            tuple(scope for scope in dict.fromkeys(request.scopes) if scope in user.scopes),
-            client.redirect,
-            request.challenge,
+            digest=tokens.digest(code),
+            client=normalize_name(client.client),
+            account=user.name,
+            scopes=tuple(scope for scope in dict.fromkeys(request.scopes) if scope in user.scopes),
+            redirect=client.redirect,
+            challenge=request.challenge,
             valid_from=user.valid_from,
         )
         await self._log.submit(IssueCode(self._log.audit_context(user.name), record), timeout)
@@ -273,42 +274,52 @@ class Logins(Handle):
             )
         digest = tokens.digest(request.code)
         await self._require_known(lambda: digest in self._state_machine.codes, "code")
-        refresh = f"{self._kernel.runtime.entropy(12).hex()}.{self._driver.new_secret()}"
-        login, context = login_of(refresh), self._log.audit_context(client)
-        assert login is not None
+        # All refresh tokens of a login share the random prefix from which its ID is derived.
+        prefix = self._kernel.runtime.entropy(12).hex()
+        refresh_token = f"{prefix}.{self._driver.new_secret()}"
+        login_id = login_of(refresh_token)
+        assert login_id is not None
+        context = self._log.audit_context(client)
         command = ExchangeCode(
             context,
-            digest,
-            client,
-            request.redirect,
-            tokens.challenge_of(request.verifier),
-            login,
-            tokens.digest(refresh),
-            context.time + int(self._kernel.settings.auth.login_ttl * 1000),
+            digest=digest,
+            client=client,
+            redirect=request.redirect,
+            challenge=tokens.challenge_of(request.verifier),
+            login=login_id,
+            refresh=tokens.digest(refresh_token),
+            expires=context.time + int(self._kernel.settings.auth.login_ttl * 1000),
         )
-        return await self._grant(command, refresh, None, request.issuer, timeout)
+        return await self._grant(
+            command, refresh_token, requested=None, issuer=request.issuer, timeout=timeout
+        )
 
     async def _refresh_here(self, request: RefreshRequest, timeout: float) -> Token:
-        client, login = await self._driver.secrets.identify(request.client), login_of(request.token)
-        if login is None:
+        client = await self._driver.secrets.identify(request.client)
+        login_id = login_of(request.token)
+        if login_id is None:
             raise UnauthorizedError("the token is not a refresh token", reason="invalid_grant")
-        await self._require_known(lambda: login in self._state_machine.logins, "refresh token")
-        # Check this first, so that the client's refresh token stays valid.
-        granted = self._state_machine.logins[login].scopes
-        if missing := [scope for scope in request.scopes or () if scope not in granted]:
-            raise UnauthorizedError(
-                f"the login doesn't include the scope {missing[0]}; log in again to request it",
-                reason="invalid_scope",
-            )
-        refresh = f"{request.token.partition('.')[0]}.{self._driver.new_secret()}"
+        await self._require_known(lambda: login_id in self._state_machine.logins, "refresh token")
+        # Check the scopes before the command uses up the client's refresh token.
+        granted = self._state_machine.logins[login_id].scopes
+        for scope in request.scopes or ():
+            if scope not in granted:
+                raise UnauthorizedError(
+                    f"the login doesn't include the scope {scope}; log in again to request it",
+                    reason="invalid_scope",
+                )
+        prefix, _, _ = request.token.partition(".")
+        next_token = f"{prefix}.{self._driver.new_secret()}"
         command = RefreshLogin(
             self._log.audit_context(client),
-            client,
-            login,
-            tokens.digest(request.token),
-            tokens.digest(refresh),
+            client=client,
+            login=login_id,
+            refresh=tokens.digest(request.token),
+            next=tokens.digest(next_token),
         )
-        return await self._grant(command, refresh, request.scopes, request.issuer, timeout)
+        return await self._grant(
+            command, next_token, requested=request.scopes, issuer=request.issuer, timeout=timeout
+        )
 
     async def _require_known(self, is_known: Callable[[], bool], what: str) -> None:
         """Reject an unknown code or refresh token without submitting a command.
@@ -337,29 +348,35 @@ class Logins(Handle):
     async def _grant(
         self,
         command: ExchangeCode | RefreshLogin,
-        refresh: str,
+        refresh_token: str,
+        *,
         requested: Collection[str] | None,
         issuer: str,
         timeout: float,
     ) -> Token:
+        """Commit a command that starts or continues a login, and issue an access token for it.
+
+        Args:
+            refresh_token: The new refresh token, whose digest is in the command.
+            requested: The scopes that the client wants, or None for all of the login's scopes.
+        """
         result = await self._log.submit(command, timeout)
         assert isinstance(result, LoginGranted)
         login = result.login
-        user, client = map(self._accounts._stored, (login.account, login.client))
-        scopes = [
-            scope
-            for scope in login.scopes
-            if scope in user.scopes
-            and scope in client.login_scopes
-            and (requested is None or scope in requested)
-        ]
+        user = self._accounts._stored(login.account)
+        client = self._accounts._stored(login.client)
+        allowed = set(user.scopes) & set(client.login_scopes)
+        if requested is not None:
+            allowed &= set(requested)
+        scopes = [scope for scope in login.scopes if scope in allowed]
+        # The access token expires with its login, but a token's TTL is at least one second.
         remaining = (login.expires - command.audit_context.time) / 1000
         ttl = min(self._kernel.settings.auth.token_ttl, max(1.0, remaining))
         with MultiStepChange("the code or refresh token has been used up"):
             token = await self._driver.issuer.issue(
                 user, scopes, client=login.client, login=login.id, ttl=ttl, issuer=issuer
             )
-        return msgspec.structs.replace(token, refresh_token=refresh)
+        return msgspec.structs.replace(token, refresh_token=refresh_token)
 
 
 def check_login_scopes(client: str, requested: Collection[str], allowed: Collection[str]) -> None:
@@ -384,6 +401,6 @@ def login_of(refresh_token: str) -> str | None:
     revoking the login by forging a refresh token, the ID is a hash of the token's prefix rather
     than the prefix itself.
     """
-    start, dot, secret = refresh_token.partition(".")
-    is_refresh_token = dot and secret and "." not in secret and len(start) == 24
-    return tokens.digest(start)[:12].hex() if is_refresh_token else None
+    prefix, dot, secret = refresh_token.partition(".")
+    is_refresh_token = dot and secret and "." not in secret and len(prefix) == 24
+    return tokens.digest(prefix)[:12].hex() if is_refresh_token else None

@@ -68,7 +68,7 @@ class ExternalProvider:
         self._on_keys_changed = on_keys_changed
         self._mapper = ClaimMapper(self.settings)
         self._keys: tuple[Any, ...] = ()
-        self._known: dict[str, Identity] = {}
+        self._identities: dict[str, Identity] = {}
         """The identities of the verified tokens, oldest first."""
         self._downloaded_at = -inf
         self._failure = ""
@@ -82,7 +82,7 @@ class ExternalProvider:
 
     def is_issuer_of(self, token: str) -> bool:
         """Return whether a token claims to come from this provider, without verifying it."""
-        if token in self._known:
+        if token in self._identities:
             return True
         try:
             return claims_of(token)["iss"] == self.settings.issuer  # type: ignore[no-any-return]
@@ -91,7 +91,7 @@ class ExternalProvider:
 
     def cached_identity(self, token: str) -> Identity | None:
         """Return a token's cached identity, if it is still valid. Any thread may call this."""
-        identity = self._known.get(token)
+        identity = self._identities.get(token)
         if identity is not None and identity.expires + LEEWAY > self._clock.wall():
             return identity
         return None
@@ -106,6 +106,7 @@ class ExternalProvider:
         try:
             return self.verify_offline(token)
         except UnknownProviderKeyError:
+            # The provider may have added a key. `_run` decides whether a download is allowed now.
             if not self._has_tried.is_set():
                 self._is_wanted.set()
                 await self._has_tried.wait()
@@ -128,12 +129,13 @@ class ExternalProvider:
             identity = self._mapper.identity(
                 signed.header, signed.claims, token, self._clock.wall()
             )
-            if len(self._known) >= limits.DECISIONS_MAX:
-                del self._known[next(iter(self._known))]
-            self._known[token] = identity
+            if len(self._identities) >= limits.DECISIONS_MAX:
+                del self._identities[next(iter(self._identities))]
+            self._identities[token] = identity
         return identity
 
     def _verify_signature(self, token: str) -> Any:
+        """Verify a token with the cached keys, and return its header and claims."""
         if len(token) > limits.TOKEN_BYTES:
             raise invalid_token(
                 "forged",
@@ -146,7 +148,7 @@ class ExternalProvider:
         registry.max_header_length = limits.TOKEN_BYTES
         try:
             return joserfc.jwt.decode(token, self._key, registry=registry)
-        except UnauthorizedError:
+        except UnauthorizedError:  # `_key` has raised it.
             raise
         except joserfc.errors.UnsupportedAlgorithmError as error:
             reason = "its algorithm is not allowed; the provider must sign with RSA or ECDSA"
@@ -175,49 +177,64 @@ class ExternalProvider:
         clock = self._clock
         while True:
             await self._download()
+            # While this event stays set, tokens neither wait for a download nor ask for one. That
+            # is the case during the cooldown, and for as long as the provider is down.
             self._has_tried.set()
             if self._failure or self._is_wanted.is_set():
                 await clock.sleep_until(clock.now() + COOLDOWN)
             if not self._failure:
-                self._has_tried, self._is_wanted = trio.Event(), trio.Event()
+                self._has_tried = trio.Event()
+                self._is_wanted = trio.Event()
                 with clock.timeout_at(self._downloaded_at + REFRESH_INTERVAL):
                     await self._is_wanted.wait()
 
     async def _download(self) -> None:
-        issuer, previous_failure = self.settings.issuer, self._failure
         try:
-            found = await discovery.discover(issuer, self._threads)
+            downloaded = await discovery.discover(self.settings.issuer, self._threads)
         except discovery.DiscoveryError as error:
-            self._failure = str(error)
-            is_too_stale = self._clock.now() > self._downloaded_at + STALE_KEYS_TTL
-            if (is_too_stale and self._replace_keys(())) or self._failure != previous_failure:
-                log_event(
-                    self._telemetry.emit,
-                    "warning",
-                    "auth.provider_unreachable",
-                    issuer=issuer,
-                    reason=self._failure,
-                    cached_keys=len(self._keys),
-                )
-                self._rejections.record("fetch provider keys", issuer, self._failure)
+            self._on_download_failed(str(error))
         else:
-            self.metadata, self._failure = found.metadata, ""
-            self._downloaded_at = self._clock.now()
-            if self._replace_keys(found.keys) or previous_failure:
-                key_ids = [key.kid or "" for key in found.keys]
-                log_event(
-                    self._telemetry.emit,
-                    "info",
-                    "auth.provider_keys",
-                    issuer=issuer,
-                    key_ids=key_ids,
-                )
+            self._on_downloaded(downloaded)
+
+    def _on_downloaded(self, downloaded: discovery.ProviderKeys) -> None:
+        has_recovered = bool(self._failure)
+        self.metadata = downloaded.metadata
+        self._failure = ""
+        self._downloaded_at = self._clock.now()
+        has_new_keys = self._replace_keys(downloaded.keys)
+        if has_new_keys or has_recovered:
+            log_event(
+                self._telemetry.emit,
+                "info",
+                "auth.provider_keys",
+                issuer=self.settings.issuer,
+                key_ids=[key.kid or "" for key in downloaded.keys],
+            )
+
+    def _on_download_failed(self, failure: str) -> None:
+        """Keep the cached keys unless they are too old, and report only what has changed."""
+        is_new_failure = failure != self._failure
+        self._failure = failure
+        has_dropped_keys = False
+        if self._clock.now() > self._downloaded_at + STALE_KEYS_TTL:
+            has_dropped_keys = self._replace_keys(())
+        if is_new_failure or has_dropped_keys:
+            log_event(
+                self._telemetry.emit,
+                "warning",
+                "auth.provider_unreachable",
+                issuer=self.settings.issuer,
+                reason=failure,
+                cached_keys=len(self._keys),
+            )
+            self._rejections.record("fetch provider keys", self.settings.issuer, failure)
 
     def _replace_keys(self, keys: tuple[Any, ...]) -> bool:
         """Switch to a new set of keys, and return whether it differs from the previous one."""
         if [key.as_dict() for key in keys] == [key.as_dict() for key in self._keys]:
             return False
         self._keys = keys
-        self._known.clear()
+        # A cached token may have been signed with a key that the provider has withdrawn.
+        self._identities.clear()
         self._on_keys_changed()
         return True

@@ -64,26 +64,31 @@ class ClaimMapper:
                 f"its claim {settings.name_claim!r} is missing or is not a usable name; check "
                 "`oidc.name_claim`",
             )
-        scopes = {
-            value
-            for claim in settings.scope_claims
-            for value in values_of(claims, claim)
-            if SCOPE.fullmatch(value) and not value.lower().startswith("microos:")
-        }
-        for grant in self._grants:
-            if all(value in values_of(claims, claim) for claim, value in grant.conditions):
-                scopes.update(grant.scopes)
+        scopes = self._scopes(claims)
         client = _first(claims, "client_id", "azp", "appid", "cid")
         metadata = {claim: " ".join(values_of(claims, claim)) for claim in settings.metadata_claims}
         return Identity(
             EXTERNAL_PREFIX + name,
-            frozenset(scopes),
+            scopes,
             client=EXTERNAL_PREFIX + client,
             expires=expires,
             metadata={claim: value for claim, value in metadata.items() if value},
             token=token,
-            held=frozenset(scopes),
+            held=scopes,
         )
+
+    def _scopes(self, claims: Mapping[str, Any]) -> frozenset[str]:
+        """Return the application scopes that a token lists, and those that grants confer on it."""
+        scopes = set()
+        for claim in self._settings.scope_claims:
+            for value in values_of(claims, claim):
+                # Never copy a platform scope, because the client may simply have asked for it.
+                if SCOPE.fullmatch(value) and not value.lower().startswith("microos:"):
+                    scopes.add(value)
+        for grant in self._grants:
+            if all(value in values_of(claims, claim) for claim, value in grant.conditions):
+                scopes.update(grant.scopes)
+        return frozenset(scopes)
 
     def _validate(self, header: Mapping[str, Any], claims: dict[str, Any], now: float) -> float:
         """Check everything but the signature, and return the expiry time."""
@@ -107,31 +112,46 @@ class ClaimMapper:
             raise invalid_token(
                 "premature", "it is not yet valid; check for clock skew between hosts"
             )
-        # ID tokens and logout tokens are signed with the same keys. Keycloak names the kind of
-        # token in `typ`, and Amazon Cognito in `token_use`. Some access tokens have a nonce too,
-        # but unlike ID tokens, they also have scopes.
-        if (
-            str(header.get("typ", "JWT")).lower() not in TOKEN_TYPES
-            or _first(claims, "typ", "token_use").lower() in ("id", "logout", "refresh")
-            or claims.keys() & {"at_hash", "c_hash", "events"}
-            or ("nonce" in claims and claims.keys().isdisjoint(SPACE_SEPARATED))
-        ):
+        if not _is_access_token(header, claims):
             raise invalid_token("forged", "it is not an access token")
         if "cnf" in claims:
             raise invalid_token(
                 "misdirected", "it is sender-constrained, but only bearer tokens are supported"
             )
-        # Entra ID omits the groups of a user who has too many. Ignoring that would let the user
-        # evade a deny rule for one of them.
-        mapped = {claim for grant in self._grants for claim, _ in grant.conditions}
-        for claim in sorted(mapped.union(settings.scope_claims)):
+        self._require_complete(claims)
+        return registered.exp
+
+    def _require_complete(self, claims: Mapping[str, Any]) -> None:
+        """Reject a token from which the provider has left out a claim that determines its scopes.
+
+        Entra ID omits the groups of a user who has too many, and lists the claim in `_claim_names`.
+        Ignoring that would let the user evade a deny rule for one of the groups.
+        """
+        relevant = set(self._settings.scope_claims)
+        for grant in self._grants:
+            relevant.update(claim for claim, _ in grant.conditions)
+        for claim in sorted(relevant):
             if values_of(claims, f"_claim_names.{claim}"):
                 raise invalid_token(
                     "forged",
                     f"the provider omitted the claim {claim!r} because it is too large; configure "
                     "the provider to include only the relevant values",
                 )
-        return registered.exp
+
+
+def _is_access_token(header: Mapping[str, Any], claims: Mapping[str, Any]) -> bool:
+    """Tell an access token from an ID or logout token, which are signed with the same keys."""
+    if str(header.get("typ", "JWT")).lower() not in TOKEN_TYPES:
+        return False
+    # Keycloak names the kind of token in `typ`, and Amazon Cognito in `token_use`.
+    if _first(claims, "typ", "token_use").lower() in ("id", "logout", "refresh"):
+        return False
+    # The hashes belong to ID tokens, and `events` to logout tokens.
+    if claims.keys() & {"at_hash", "c_hash", "events"}:
+        return False
+    # Some access tokens have a nonce too, but unlike ID tokens, they also have scopes.
+    has_scopes = not claims.keys().isdisjoint(SPACE_SEPARATED)
+    return has_scopes or "nonce" not in claims
 
 
 def values_of(claims: Mapping[str, Any], path: str) -> list[str]:
@@ -142,20 +162,33 @@ def values_of(claims: Mapping[str, Any], path: str) -> list[str]:
             contain dots, as in Auth0's `https://example.com/roles`.
     """
     if path not in claims:
-        for name, inner in claims.items():
-            rest = path.removeprefix(f"{name}.")
-            if rest != path and isinstance(inner, dict) and (found := values_of(inner, rest)):
-                return found
-        return []
+        return _nested_values(claims, path)
     value = claims[path]
     if isinstance(value, str) and path in SPACE_SEPARATED:
         return value.split(" ")
-    return [
-        item if isinstance(item, str) else str(item).lower()
-        for item in (value if isinstance(value, list) else [value])
-        if isinstance(item, str | int)
-    ]
+    items = value if isinstance(value, list) else [value]
+    values = []
+    for item in items:
+        if isinstance(item, str):
+            values.append(item)
+        elif isinstance(item, int):
+            values.append(str(item).lower())  # A boolean becomes `true` or `false`, as in JSON.
+    return values
+
+
+def _nested_values(claims: Mapping[str, Any], path: str) -> list[str]:
+    # The path can't simply be split at its dots, so try each claim that it starts with.
+    for name, inner in claims.items():
+        if isinstance(inner, dict) and path.startswith(f"{name}."):
+            values = values_of(inner, path.removeprefix(f"{name}."))
+            if values:
+                return values
+    return []
 
 
 def _first(claims: Mapping[str, Any], *paths: str) -> str:
-    return next((value for path in paths for value in values_of(claims, path)), "")
+    """Return the first value of the first of these claims that has one, or an empty string."""
+    for path in paths:
+        if values := values_of(claims, path):
+            return values[0]
+    return ""

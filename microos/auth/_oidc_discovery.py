@@ -83,14 +83,18 @@ def _discover(issuer: str) -> ProviderKeys:
             f"{url} names the issuer {metadata.issuer!r:.200}; `oidc.issuer` must match it exactly"
         )
     optional = (metadata.authorization_endpoint, metadata.token_endpoint)
+    # `is_secure_url` accepts HTTP on the loopback interface, but only an issuer that uses HTTP
+    # itself may refer to such a URL.
+    schemes = ("https:", "http:") if issuer.startswith("http:") else ("https:",)
     for endpoint in (metadata.jwks_uri, *filter(None, optional)):
-        if not is_secure_url(endpoint) or not endpoint.startswith((issuer[:5], "https:")):
+        if not is_secure_url(endpoint) or not endpoint.startswith(schemes):
             raise DiscoveryError(f"{url} refers to {endpoint!r:.200}, which is not an HTTPS URL")
-    keys = _import_keys(_get_json(metadata.jwks_uri, _KeySetDocument, deadline).keys)
-    return ProviderKeys(metadata, keys)
+    key_set: _KeySetDocument = _get_json(metadata.jwks_uri, _KeySetDocument, deadline)
+    return ProviderKeys(metadata, _import_keys(key_set.keys))
 
 
 def _get_json(url: str, kind: type, deadline: float) -> Any:
+    """Download a JSON document and decode it as `kind`, or raise `DiscoveryError`."""
     # HTTPS_PROXY is honored, but a proxy must never see a request that TLS doesn't protect.
     proxies = ProxyHandler(None if url.startswith("https:") else {})
     # Some CDNs reject urllib's default user agent.
@@ -98,6 +102,7 @@ def _get_json(url: str, kind: type, deadline: float) -> Any:
     try:
         opener = build_opener(proxies, _NoRedirectHandler)
         with opener.open(Request(url, headers=headers), timeout=TIMEOUT) as response:
+            # The timeout applies to each read, so a response that trickles in would never hit it.
             data = b""
             while chunk := response.read1(64 * limits.KIB):
                 data += chunk
@@ -117,7 +122,8 @@ def _import_keys(documents: list[dict[str, Any]]) -> tuple[Any, ...]:
     """Import the asymmetric signing keys, and ignore all others as RFC 7517, §5 recommends."""
     if len(documents) > limits.OIDC_KEYS_MAX:
         raise DiscoveryError(f"its JWK set has more than {limits.OIDC_KEYS_MAX} keys")
-    joserfc, keys = jose(), []
+    joserfc = jose()
+    keys = []
     for document in documents:
         kind = document.get("kty")
         is_weak = kind == "RSA" and len(str(document.get("n"))) < RSA_MODULUS_MIN

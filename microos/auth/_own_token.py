@@ -65,37 +65,49 @@ class ServiceToken:
         # An earlier attempt could fail, and leave a ready node without a token until the retry.
         await self._kernel.readiness.wait_ready()
         while True:
-            delay, self._must_renew = RETRY_DELAY, trio.Event()
+            # Replace the event first, so that an invalidation during the renewal isn't missed.
+            self._must_renew = trio.Event()
             try:
-                own, call_token = await self._issue()
-                # Other threads use the copy as soon as they see the account, so set the copy first.
-                self._access.call_token = call_token
-                self._access.own = own
-                self._access.token_error = ""
-                self._issued += (own.token, call_token)
-                if self._kernel.local.is_untrusted:
-                    # What this client may read depends on its token.
-                    with suppress(MicroosError):
-                        await self._kernel.log.barrier(timeout=TIMEOUT)
-                if self._access.own is own:
-                    self._is_valid.set()
-                delay = RENEW_AFTER * (own.expires - self._clock.wall())
+                identity = await self._renew()
+                delay = RENEW_AFTER * (identity.expires - self._clock.wall())
             except MicroosError as error:
-                if isinstance(error, UnauthorizedError) and not self._is_valid.is_set():
-                    self._access.own = None
-                account = self._settings.client_id
-                self._access.token_error = _describe_failure(account, str(error))
-                log_event(
-                    self._kernel.telemetry.emit,
-                    "warning",
-                    "auth.no_token",
-                    account=account,
-                    reason=str(error),
-                )
+                self._on_renewal_failed(error)
+                delay = RETRY_DELAY
             self._access.is_token_pending = False
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + delay):
                 await self._must_renew.wait()
+
+    async def _renew(self) -> Identity:
+        """Obtain a new token, start using it, and return its identity."""
+        identity, call_token = await self._issue()
+        # Other threads use the copy as soon as they see the account, so set the copy first.
+        self._access.call_token = call_token
+        self._access.own = identity
+        self._access.token_error = ""
+        self._issued += (identity.token, call_token)
+        if self._kernel.local.is_untrusted:
+            # What this client may read depends on its token.
+            with suppress(MicroosError):
+                await self._kernel.log.barrier(timeout=TIMEOUT)
+        if self._access.own is identity:
+            self._is_valid.set()
+        return identity
+
+    def _on_renewal_failed(self, error: MicroosError) -> None:
+        # `revalidate` may have let the account keep its permissions during the renewal. That ends
+        # now that the credentials have been denied.
+        if isinstance(error, UnauthorizedError) and not self._is_valid.is_set():
+            self._access.own = None
+        account = self._settings.client_id
+        self._access.token_error = _describe_failure(account, str(error))
+        log_event(
+            self._kernel.telemetry.emit,
+            "warning",
+            "auth.no_token",
+            account=account,
+            reason=str(error),
+        )
 
     async def wait_tried(self, timeout: float) -> None:
         """Wait for the first attempt. Without a leader it can't succeed, so don't delay calls."""
@@ -106,9 +118,9 @@ class ServiceToken:
     async def _issue(self) -> tuple[Identity, str]:
         """Return the identity of a new token, and the token's bound copy."""
         settings = self._settings
-        # With a client key of its own, the renewal isn't delayed by anyone else's wrong guesses.
+        # With an address of its own, the renewal isn't delayed by anyone else's wrong guesses.
         credentials = AccountCredentials(
-            settings.client_id, settings.client_secret, "auth.client_secret"
+            settings.client_id, settings.client_secret, address="auth.client_secret"
         )
         request = IssueRequest(credentials, settings.scopes or None, settings.token_ttl)
         token = await self._issuer.request(request)
@@ -139,7 +151,8 @@ class ServiceToken:
         else:
             account = self._log.state_machine.accounts.get(own.name)
             has_all_scopes = account is None or own.scopes.issuperset(account.scopes)
-            if not self._settings.scopes and not has_all_scopes:
+            wants_all_scopes = not self._settings.scopes
+            if wants_all_scopes and not has_all_scopes:
                 self._must_renew.set()
 
     async def get(self, timeout: float) -> str:
@@ -154,12 +167,10 @@ class ServiceToken:
             while self._access.own is None or not self._is_valid.is_set():
                 await self._is_valid.wait()
             return self._access.own.token
-        raise UnavailableError(
-            self._access.token_error
-            or _describe_failure(
-                self._settings.client_id, "the node has not finished joining the cluster"
-            )
-        )
+        if self._access.token_error:
+            raise UnavailableError(self._access.token_error)
+        reason = "the node has not finished joining the cluster"
+        raise UnavailableError(_describe_failure(self._settings.client_id, reason))
 
     async def renewed(self, rejected: str, deadline: float) -> str:
         """Return a bound token to replace a rejected one, or an empty string on timeout."""
@@ -168,9 +179,10 @@ class ServiceToken:
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._is_current(rejected):
                 await self._log.catch_up()  # The token may have just been revoked.
-                with suppress(MicroosError):
-                    # An untrusted client must ask a member, about the token that it revalidates.
-                    if (own := self._access.own) is not None:
+                # An untrusted client can only revalidate a token that it has asked a member about.
+                own = self._access.own
+                if own is not None:
+                    with suppress(MicroosError):
                         await self._issuer.inspect(own.token)
                 self.revalidate()
             await self._is_valid.wait()

@@ -82,7 +82,8 @@ class AccessPolicy(Handle):
             ValueError: If `resource` is not a valid pattern, or `scope` is an unknown `microos:`
                 scope.
         """
-        return await self._add(Rule(resource, True, scope, source, priority), timeout)
+        rule = Rule(resource, allow=True, scope=scope, source=source, priority=priority)
+        return await self._add(rule, timeout)
 
     async def deny(
         self,
@@ -108,7 +109,8 @@ class AccessPolicy(Handle):
             ValueError: If `resource` is not a valid pattern, or `scope` is an unknown `microos:`
                 scope.
         """
-        return await self._add(Rule(resource, False, scope, source, priority), timeout)
+        rule = Rule(resource, allow=False, scope=scope, source=source, priority=priority)
+        return await self._add(rule, timeout)
 
     async def _add(self, rule: Rule, timeout: float) -> Rule:
         self._access.require_scope("policy.add", ADMIN)
@@ -144,21 +146,25 @@ class AccessPolicy(Handle):
                 `microos:admin` scope or the cluster has no secret.
         """
         self._driver.require_readable("policy.mode", ADMIN)
-        if mode == "enforce" and not self._is_untrusted:
+        if mode == "enforce":
+            self._require_administrator()
+            is_own_change = not (self._is_untrusted or self._access.has_account or actor.get())
+            if is_own_change:
+                # This process has no account, so it would otherwise lock itself out.
+                self._access.has_enabled_enforcement = True
+        await self._log.submit(SetPolicyMode(self._log.audit_context(), mode), timeout)
+
+    def _require_administrator(self) -> None:
+        """Raise `RejectedError` unless some account could still change an enforced policy."""
+        if not self._is_untrusted:
             # Raises if there is no cluster secret, because no account could then obtain a token.
             self._issuer.keyring()
-        if mode == "enforce" and not any(
-            map(is_administrator, self._log.state_machine.accounts.values())
-        ):
+        if not any(map(is_administrator, self._log.state_machine.accounts.values())):
             raise RejectedError(
                 "no account has the scope 'microos:admin', so this change would lock out all "
                 "administrators; create one with `microos account create NAME --scope "
                 "microos:admin`"
             )
-        is_own_change = not (self._is_untrusted or self._access.has_account or actor.get())
-        if mode == "enforce" and is_own_change:
-            self._access.has_enabled_enforcement = True
-        await self._log.submit(SetPolicyMode(self._log.audit_context(), mode), timeout)
 
     @any_thread
     def explain(

@@ -47,7 +47,7 @@ class RejectionAuditor:
             details: The reason, which must not contain credentials.
         """
         length = limits.REJECTION_TEXT_LENGTH
-        self._add(Rejection(action, target[:length], details[:length]), "")
+        self._add(Rejection(action, target[:length], details[:length]), machine="")
 
     async def _reported(self, rejection: Rejection, timeout: float) -> bool:
         """Accept an untrusted client's report, without relying on its own rate limit."""
@@ -59,6 +59,7 @@ class RejectionAuditor:
         return True
 
     def _add(self, rejection: Rejection, machine: str) -> None:
+        # An arbitrary target isn't part of the kind, or varying it would evade the rate limit.
         problem = rejection.target if rejection.target in get_args(TokenProblem) else ""
         kind = (rejection.action, problem, machine)
         if kind not in self._pending:
@@ -83,6 +84,8 @@ class RejectionAuditor:
                     else:
                         await self._log.submit(command, TIMEOUT)
             except MicroosError:
-                self._pending[kind] = self._pending[kind] or command
+                # Try again after the interval, unless a newer record has taken this one's place.
+                if self._pending[kind] is None:
+                    self._pending[kind] = command
             await clock.sleep_until(clock.now() + INTERVAL)
         del self._pending[kind]

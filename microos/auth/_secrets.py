@@ -48,13 +48,16 @@ class SecretChecker:
         self._hashes = trio.CapacityLimiter(HASHES_MAX)
         self._strength_checks = trio.CapacityLimiter(1)  # zxcvbn isn't thread-safe.
         self._guesses = GuessLimiter()
-        self._client_guesses = MachineGuessLimiter()
+        self._machine_guesses = MachineGuessLimiter()
         self._warned_at = -inf
 
-    def client_address(self, given: str | None) -> str | None:
+    def client_address(self, address: str | None) -> str | None:
         """Return the address that the application gave, or else that of the current web request."""
-        if given is not None or (sender := current_sender()) is None:
-            return given
+        if address is not None:
+            return address
+        sender = current_sender()
+        if sender is None:
+            return None
         proxies = self._kernel.settings.http.trusted_proxies
         now = self._clock.now()
         if sender.is_unknown_proxy(proxies) and now >= self._warned_at + PROXY_WARNING_INTERVAL:
@@ -86,42 +89,48 @@ class SecretChecker:
 
     async def authenticate(self, credentials: AccountCredentials) -> StoredAccount:
         """Return the account if the secret is correct. See `Accounts.authenticate`."""
-        name, secret = normalize_name(credentials.name), credentials.secret or ""
-        address, machine = credentials.address, ""
-        if (caller := actor.get()) is not None and caller.client:
-            machine = registered_id(caller.client)
-            # The suffix prevents a machine from using up the attempts of other addresses.
-            address = f"{(address or 'a client')[:ADDRESS_LENGTH]}{VIA}{machine}"
+        name = normalize_name(credentials.name)
+        secret = credentials.secret or ""
+        address, machine = _source_of(credentials)
+        # A browser that has logged in before counts as a client of its own, whatever its address.
         device = f"browser {sha256(credentials.device.encode()).hexdigest()[:32]}"
         if credentials.device and self._guesses.is_familiar(name, device):
             address = device
 
-        def find() -> StoredAccount | None:
-            found = self._log.state_machine.accounts.get(name)
-            return found if found and credentials.is_user in (None, found.is_user) else None
-
-        account = find()
+        account = self._find_account(name, credentials.is_user)
         matches = await self._verify(name, secret, account, address, machine)
         if not matches:
-            await self._log.catch_up()
-        # The account changed while we were verifying the secret.
-        if (current := find()) is not None and current is not account:
+            await self._log.catch_up()  # The secret may just have been set on another node.
+        current = self._find_account(name, credentials.is_user)
+        if current is not None and current is not account:
+            # The account changed while we were verifying the secret or catching up.
             account = current
             matches = await self._verify(name, secret, account, address, machine)
+
         if account is None or not matches:
-            known = name if name in self._log.state_machine.accounts else ""
-            # An unknown name isn't logged, because it may be a password typed into the wrong field.
-            log_event(
-                self._kernel.telemetry.emit,
-                "warning",
-                "auth.wrong_secret",
-                account=known,
-                client=address,
-            )
+            self._log_wrong_secret(name, address)
             raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
         if credentials.device:
             self._guesses.record_success(name, device)
         return account
+
+    def _find_account(self, name: str, is_user: bool | None) -> StoredAccount | None:
+        """Return an account, unless it doesn't exist or is of the wrong kind."""
+        account = self._log.state_machine.accounts.get(name)
+        if account is None or is_user not in (None, account.is_user):
+            return None
+        return account
+
+    def _log_wrong_secret(self, name: str, address: str | None) -> None:
+        # An unknown name isn't logged, because it may be a password typed into the wrong field.
+        account = name if name in self._log.state_machine.accounts else ""
+        log_event(
+            self._kernel.telemetry.emit,
+            "warning",
+            "auth.wrong_secret",
+            account=account,
+            client=address,
+        )
 
     async def identify(self, credentials: AccountCredentials) -> str:
         """Return the name of a party to a login, once it is entitled to act as that account.
@@ -134,7 +143,8 @@ class SecretChecker:
             if name not in self._log.state_machine.accounts:
                 await self._log.catch_up()
             client = self._log.state_machine.accounts.get(name)
-            if client is not None and not (client.secret or client.is_user):
+            is_public_client = client is not None and not client.secret and not client.is_user
+            if is_public_client:
                 return name
         if credentials.secret is None:
             self._kernel.access.require_scope("token.impersonate", ADMIN)
@@ -151,6 +161,7 @@ class SecretChecker:
     ) -> bool:
         """Return whether a secret is correct. Failures take equally long, whatever the cause."""
         hash = "" if account is None or account.is_disabled else account.secret
+        # This comes before the limits, so that no stranger can lock out a generated secret.
         if passwords.matches_generated(secret, hash):
             return True
         self._check_limits(name, address, machine)
@@ -163,15 +174,26 @@ class SecretChecker:
             else:
                 self._guesses.record_failure(name, address, self._clock.now())
                 if machine:
-                    self._client_guesses.record_failure(name, machine, self._clock.now())
+                    self._machine_guesses.record_failure(name, machine, self._clock.now())
             return matches
 
     def _check_limits(self, name: str, address: str | None, machine: str) -> None:
         self._guesses.check(name, address, self._clock.now())
         if machine and not self._guesses.is_familiar(name, address):
-            self._client_guesses.check(name, machine, self._clock.now())
+            self._machine_guesses.check(name, machine, self._clock.now())
 
     async def _run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread."""
         result: T = await self._kernel.runtime.work(partial(function, *arguments))
         return result
+
+
+def _source_of(credentials: AccountCredentials) -> tuple[str | None, str]:
+    """Return the address to charge for a failure, and the untrusted machine behind it, if any."""
+    caller = actor.get()
+    if caller is None or not caller.client:
+        return credentials.address, ""
+    machine = registered_id(caller.client)
+    claimed = (credentials.address or "a client")[:ADDRESS_LENGTH]
+    # The suffix prevents a machine from using up the attempts of other addresses.
+    return f"{claimed}{VIA}{machine}", machine

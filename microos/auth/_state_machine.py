@@ -198,74 +198,24 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
 
     def _apply(self, command: AuthCommand, now: int) -> AuthResult:
         match command:
-            case CreateAccount(_, account):
-                self._check_capacity("accounts", len(self.accounts), limits.ACCOUNTS_MAX)
-                if account.name in self.accounts:
-                    raise ConflictError(
-                        f"account {account.name!r} already exists; choose another name",
-                        reason="exists",
-                    )
-                self._put(account, version=1, ends_tokens=True)
-                self._log(command, "create account", account.name)
-                return AuthCommandApplied(1)
-            case UpdateAccount(_, account, ends_tokens):
-                current = self._account(account.name)
-                if current.version != account.version:
-                    raise ConflictError(
-                        f"account {account.name!r} is at version {current.version}, but the "
-                        f"update expected version {account.version}; reload the account and retry"
-                    )
-                if account.secret == HIDDEN_HASH:
-                    account = msgspec.structs.replace(account, secret=current.secret)
-                changes = _describe_changes(current, account)
-                self._put(account, version=current.version + 1, ends_tokens=ends_tokens)
-                self._log(command, "change account", account.name, changes)
-                return AuthCommandApplied(current.version + 1)
-            case DeleteAccount(_, name):
-                self._account(name)
-                del self.accounts[name]
-                self.invalidated = self.revision
-                self._end_logins_of(name)
-                self._log(command, "delete account", name)
-                return AuthCommandApplied()
+            case CreateAccount():
+                return self._create_account(command)
+            case UpdateAccount():
+                return self._update_account(command)
+            case DeleteAccount():
+                return self._delete_account(command)
             case AddSigningKey():
                 return self._add_key(command, now)
-            case AddRule(_, rule):
-                self._check_capacity("rules", len(self.rules), limits.RULES_MAX)
-                rule = _unnumbered(rule)
-                number = next((n for n, r in self.rules.items() if _unnumbered(r) == rule), 0)
-                if not number:
-                    number = self._last_rule = self._last_rule + 1
-                    self.rules[number] = msgspec.structs.replace(rule, number=number)
-                    self._log(command, "add rule", str(number), str(self.rules[number]))
-                return AuthCommandApplied(number)
-            case RemoveRule(_, number):
-                if number not in self.rules:
-                    raise RejectedError(
-                        f"rule {number} does not exist; run `microos policy list` to list the rules"
-                    )
-                self._log(command, "remove rule", str(number), str(self.rules.pop(number)))
-                return AuthCommandApplied(number)
+            case AddRule():
+                return self._add_rule(command)
+            case RemoveRule():
+                return self._remove_rule(command)
             case SetPolicyMode(_, mode):
                 self.mode = mode
                 self._log(command, "set policy mode", mode)
                 return AuthCommandApplied()
-            case IssueCode(_, code):
-                user = self.accounts.get(code.account)
-                if user is None or user.valid_from != code.valid_from:
-                    # The submitting node verified an outdated password against a stale replica.
-                    raise _invalid_grant(f"the account {code.account!r} was modified concurrently")
-                if len(self.codes) >= limits.CODES_MAX:
-                    # Evict the oldest authorization code, because rejecting new codes would let a
-                    # single user lock out everyone else.
-                    del self.codes[next(iter(self.codes))]
-                ends = now + CODE_TTL * SECOND
-                self.codes.pop(code.digest, None)  # Keep the codes ordered by expiry.
-                self.codes[code.digest] = msgspec.structs.replace(
-                    code, ends=ends, login="", issued=command.audit_context.time
-                )
-                self._log(command, "log in", code.account, f"with {code.client}")
-                return AuthCommandApplied()
+            case IssueCode():
+                return self._issue_code(command, now)
             case ExchangeCode():
                 return self._exchange(command, now)
             case RefreshLogin():
@@ -274,19 +224,45 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 self._revoke(id, account, now)
                 self._log(command, "revoke token", account)
                 return AuthCommandApplied()
-            case RecordRejection(context, rejection):
-                others = f" (and {rejection.count - 1} more)" * (rejection.count > 1)
-                self.rejections[rejection.action].append(
-                    context.record(
-                        self.revision,
-                        rejection.action,
-                        rejection.target,
-                        rejection.details + others,
-                    )
-                )
-                return AuthCommandApplied()
+            case RecordRejection():
+                return self._record_rejection(command)
 
     # Accounts and keys.
+
+    def _create_account(self, command: CreateAccount) -> AuthResult:
+        account = command.account
+        self._check_capacity("accounts", len(self.accounts), limits.ACCOUNTS_MAX)
+        if account.name in self.accounts:
+            raise ConflictError(
+                f"account {account.name!r} already exists; choose another name", reason="exists"
+            )
+        # The tokens of a deleted account with the same name must not become valid again.
+        self._put(account, version=1, ends_tokens=True)
+        self._log(command, "create account", account.name)
+        return AuthCommandApplied(1)
+
+    def _update_account(self, command: UpdateAccount) -> AuthResult:
+        account = command.account
+        current = self._account(account.name)
+        if current.version != account.version:
+            raise ConflictError(
+                f"account {account.name!r} is at version {current.version}, but the "
+                f"update expected version {account.version}; reload the account and retry"
+            )
+        if account.secret == HIDDEN_HASH:  # An untrusted client doesn't know the hash.
+            account = msgspec.structs.replace(account, secret=current.secret)
+        version = current.version + 1
+        self._put(account, version=version, ends_tokens=command.ends_tokens)
+        self._log(command, "change account", account.name, _describe_changes(current, account))
+        return AuthCommandApplied(version)
+
+    def _delete_account(self, command: DeleteAccount) -> AuthResult:
+        name = self._account(command.name).name
+        del self.accounts[name]
+        self.invalidated = self.revision
+        self._end_logins_of(name)
+        self._log(command, "delete account", name)
+        return AuthCommandApplied()
 
     def _put(self, account: StoredAccount, *, version: int, ends_tokens: bool) -> None:
         valid_from = self.revision if ends_tokens else self.accounts[account.name].valid_from
@@ -309,36 +285,87 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
     def _add_key(self, command: AddSigningKey, now: int) -> AuthResult:
         if command.invalidates:
             self.keys.clear()
-        newest = next(reversed(self.keys), "")
-        if newest in ("", command.after) and command.key.id not in self.keys:
-            for id in command.untrusted:
-                self.keys.pop(id, None)
-            if len(self.keys) >= limits.SIGNING_KEYS_MAX:
-                raise LimitError(
-                    f"the limit of {limits.SIGNING_KEYS_MAX} signing keys has been reached; the "
-                    "oldest key expires within an hour",
-                    reason="count",
-                )
-            if newest in self.keys:
-                self.keys[newest] = msgspec.structs.replace(
-                    self.keys[newest],
-                    replaced=max(1, now),
-                    expires=command.audit_context.time + REVOCATION_RETENTION * 1000,
-                )
-            self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0, expires=0)
-            self.invalidated = self.revision
-            details = "all earlier keys invalidated" * command.invalidates
-            self._log(command, "replace signing key", command.key.id, details)
+        current_id = next(reversed(self.keys), "")
+        # If several nodes rotate the key at the same time, only the first one's key is added.
+        if current_id not in ("", command.after) or command.key.id in self.keys:
+            return AuthCommandApplied()
+
+        for id in command.untrusted:
+            self.keys.pop(id, None)
+        if len(self.keys) >= limits.SIGNING_KEYS_MAX:
+            raise LimitError(
+                f"the limit of {limits.SIGNING_KEYS_MAX} signing keys has been reached; the "
+                "oldest key expires within an hour",
+                reason="count",
+            )
+        if current_id in self.keys:
+            # Keep the replaced key until the last token that it signed has expired.
+            self.keys[current_id] = msgspec.structs.replace(
+                self.keys[current_id],
+                replaced=max(1, now),  # 0 would mark the key as current.
+                expires=command.audit_context.time + REVOCATION_RETENTION * 1000,
+            )
+        self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0, expires=0)
+        self.invalidated = self.revision
+        details = "all earlier keys invalidated" if command.invalidates else ""
+        self._log(command, "replace signing key", command.key.id, details)
         return AuthCommandApplied()
+
+    # Rules.
+
+    def _add_rule(self, command: AddRule) -> AuthResult:
+        self._check_capacity("rules", len(self.rules), limits.RULES_MAX)
+        rule = _unnumbered(command.rule)
+        for number, existing in self.rules.items():
+            if _unnumbered(existing) == rule:
+                return AuthCommandApplied(number)
+        self._last_rule += 1
+        rule = msgspec.structs.replace(rule, number=self._last_rule)
+        self.rules[rule.number] = rule
+        self._log(command, "add rule", str(rule.number), str(rule))
+        return AuthCommandApplied(rule.number)
+
+    def _remove_rule(self, command: RemoveRule) -> AuthResult:
+        number = command.number
+        rule = self.rules.pop(number, None)
+        if rule is None:
+            raise RejectedError(
+                f"rule {number} does not exist; run `microos policy list` to list the rules"
+            )
+        self._log(command, "remove rule", str(number), str(rule))
+        return AuthCommandApplied(number)
 
     # Logins.
 
-    def _exchange(self, command: ExchangeCode, now: int) -> AuthResult:
+    def _issue_code(self, command: IssueCode, now: int) -> AuthResult:
+        code = command.code
+        user = self.accounts.get(code.account)
+        if user is None or user.valid_from != code.valid_from:
+            # The submitting node verified an outdated password against a stale replica.
+            raise _invalid_grant(f"the account {code.account!r} was modified concurrently")
+        if len(self.codes) >= limits.CODES_MAX:
+            # Evict the oldest authorization code, because rejecting new codes would let a single
+            # user lock out everyone else.
+            del self.codes[next(iter(self.codes))]
+        self.codes.pop(code.digest, None)  # Keep the codes ordered by expiry.
+        self.codes[code.digest] = msgspec.structs.replace(
+            code, ends=now + CODE_TTL * SECOND, login="", issued=command.audit_context.time
+        )
+        self._log(command, "log in", code.account, f"with {code.client}")
+        return AuthCommandApplied()
+
+    def _redeemable_code(self, command: ExchangeCode, now: int) -> AuthorizationCode:
+        """Return the code that a client wants to exchange, or raise `UnauthorizedError`.
+
+        A rejection can change the state: it discards a spoiled code, and if the code has been used
+        before, it revokes the resulting login.
+        """
         code = self.codes.get(command.digest)
         if code is None or code.client != command.client:
             raise _invalid_grant(
                 "the authorization code is invalid, has expired, or was issued to another client"
             )
+        # Log time stands still while the cluster is down, so check the wall clock too.
         if command.audit_context.time >= code.issued + CODE_TTL * 1000:
             del self.codes[command.digest]
             raise _invalid_grant("the authorization code has expired")
@@ -355,21 +382,26 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             raise _invalid_grant(
                 "the redirect URL or the PKCE verifier does not match the authorization request"
             )
+        return code
+
+    def _exchange(self, command: ExchangeCode, now: int) -> AuthResult:
+        code = self._redeemable_code(command, now)
         # Login IDs are random, so a collision is unlikely.
         if command.login in self.logins or command.login in self.revoked:
             raise _invalid_grant("the login session ID is already in use")
+        # Keep the used code, so that its reuse can be detected.
         self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
         self._require_active(code.account, code.client)
         if len(self.logins) >= limits.LOGINS_MAX:
             del self.logins[self._login_to_evict()]
         login = StoredLogin(
-            command.login,
-            code.client,
-            code.account,
-            code.scopes,
-            command.refresh,
-            now + LOGIN_TTL * SECOND,
-            command.expires,
+            id=command.login,
+            client=code.client,
+            account=code.account,
+            scopes=code.scopes,
+            refresh=command.refresh,
+            ends=now + LOGIN_TTL * SECOND,
+            expires=command.expires,
             refreshed=command.audit_context.time,
         )
         self.logins[login.id] = login
@@ -390,6 +422,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             raise _invalid_grant(
                 "the refresh token is invalid, has expired, or was issued to another client"
             )
+        # Log time stands still while the cluster is down, so these checks use the wall clock.
         if command.audit_context.time >= login.expires:
             del self.logins[login.id]
             raise _invalid_grant("the login has reached its maximum age (auth.login_ttl)")
@@ -404,15 +437,17 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 "the refresh token has already been used, so the login session has been revoked"
             )
         self._require_active(login.account, login.client)
-        del self.logins[login.id]
-        ends = now + LOGIN_TTL * SECOND
+
+        # The old token may be presented once more, but a retry can't itself be retried.
+        previous_ends = 0 if is_retry else now + RETRY_WINDOW * SECOND
+        del self.logins[login.id]  # Reinserting the login keeps the table ordered by expiry.
         login = msgspec.structs.replace(
             login,
             refresh=command.next,
-            ends=ends,
+            ends=now + LOGIN_TTL * SECOND,
             refreshed=command.audit_context.time,
             previous=command.refresh,
-            previous_ends=0 if is_retry else now + RETRY_WINDOW * SECOND,
+            previous_ends=previous_ends,
         )
         self.logins[login.id] = login
         return LoginGranted(login)
@@ -431,7 +466,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 account's tokens are invalidated instead.
         """
         self.logins.pop(id, None)
-        self.revoked.pop(id, None)
+        self.revoked.pop(id, None)  # Keep the revocations ordered by expiry.
         self.invalidated = self.revision
         if len(self.revoked) < limits.REVOKED_MAX:
             self.revoked[id] = now + REVOCATION_RETENTION * SECOND
@@ -463,16 +498,26 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 break
             del self.keys[oldest.id]
 
-    def _check_capacity(self, what: str, count: int, most: int) -> None:
-        if count >= most:
+    def _check_capacity(self, what: str, count: int, limit: int) -> None:
+        if count >= limit:
             raise LimitError(
-                f"the limit of {most} {what} has been reached; remove unused entries first",
+                f"the limit of {limit} {what} has been reached; remove unused entries first",
                 reason="count",
             )
 
     def _log(self, command: AuthCommand, action: str, target: str, details: str = "") -> None:
         trail = self.login_audit if action in LOGIN_ACTIONS else self.audit
         trail.append(command.audit_context.record(self.revision, action, target, details))
+
+    def _record_rejection(self, command: RecordRejection) -> AuthResult:
+        rejection = command.rejection
+        details = rejection.details
+        if rejection.count > 1:
+            details += f" (and {rejection.count - 1} more)"
+        self.rejections[rejection.action].append(
+            command.audit_context.record(self.revision, rejection.action, rejection.target, details)
+        )
+        return AuthCommandApplied()
 
     # Untrusted clients.
 
@@ -514,20 +559,14 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             )
 
     def projection(self, access: Authorizer) -> _AuthState:
-        who = actor.get()
-        identity = None if who is None else who.identity
-        if access.has_scope("account.list", ACCOUNT_READ):
-            accounts = [*self.accounts.values()]
-        else:  # Its own account tells the client when to renew its token for a new scope.
-            own = None if identity is None else self.accounts.get(identity.name)
-            accounts = [] if own is None else [own]
+        """Return what the current actor may see, which never includes hashes or private keys."""
         replace = msgspec.structs.replace
         state = _AuthState(
             # Unlike the actual revision, this doesn't change with every login.
             revision=self.invalidated,
             invalidated=self.invalidated,
             mode=self.mode,
-            accounts=tuple(replace(each, secret=each.secret and HIDDEN_HASH) for each in accounts),
+            accounts=tuple(map(_without_hash, self._visible_accounts(access))),
             keys=tuple(replace(key, encrypted_key=b"") for key in self.trusted_keys().values()),
             rules=tuple(self.rules.values()),
         )
@@ -543,23 +582,33 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             },
         )
 
+    def _visible_accounts(self, access: Authorizer) -> list[StoredAccount]:
+        if access.has_scope("account.list", ACCOUNT_READ):
+            return list(self.accounts.values())
+        # Its own account tells the client when to renew its token for a new scope.
+        client = actor.get()
+        if client is None or client.identity is None:
+            return []
+        account = self.accounts.get(client.identity.name)
+        return [] if account is None else [account]
+
     # Snapshots and invariants.
 
     def dump(self) -> _AuthState:
         return _AuthState(
-            self.revision,
-            self.mode,
-            tuple(self.accounts.values()),
-            tuple(self.keys.values()),
-            tuple(self.rules.values()),
-            self._last_rule,
-            tuple(self.codes.values()),
-            tuple(self.logins.values()),
-            tuple(self.revoked.items()),
-            self.audit.snapshot(),
-            self.login_audit.snapshot(),
-            {action: trail.snapshot() for action, trail in self.rejections.items()},
-            self.invalidated,
+            revision=self.revision,
+            mode=self.mode,
+            accounts=tuple(self.accounts.values()),
+            keys=tuple(self.keys.values()),
+            rules=tuple(self.rules.values()),
+            last_rule=self._last_rule,
+            codes=tuple(self.codes.values()),
+            logins=tuple(self.logins.values()),
+            revoked=tuple(self.revoked.items()),
+            audit=self.audit.snapshot(),
+            login_audit=self.login_audit.snapshot(),
+            rejections={action: trail.snapshot() for action, trail in self.rejections.items()},
+            invalidated=self.invalidated,
         )
 
     def check(self) -> None:
@@ -585,9 +634,14 @@ def _require_well_formed(account: StoredAccount) -> None:
         raise RejectedError(f"the secret of the account {account.name!r} has an unsupported hash")
 
 
+def _without_hash(account: StoredAccount) -> StoredAccount:
+    """Hide an account's hash, but not whether it has one."""
+    return msgspec.structs.replace(account, secret=HIDDEN_HASH if account.secret else "")
+
+
 def _check_order(ends: Iterable[int]) -> None:
-    found = list(ends)
-    assert found == sorted(found)
+    times = list(ends)
+    assert times == sorted(times)
 
 
 def _unnumbered(rule: Rule) -> Rule:
@@ -601,17 +655,17 @@ def _invalid_grant(reason: str) -> UnauthorizedError:
 
 def _describe_changes(old: StoredAccount, new: StoredAccount) -> str:
     """Summarize the changes to an account for the audit trail, without revealing secrets."""
-    found = []
+    changes = []
     if old.secret != new.secret:
-        found.append("secret")
+        changes.append("secret")
     if old.is_disabled != new.is_disabled:
-        found.append("disabled" if new.is_disabled else "enabled")
+        changes.append("disabled" if new.is_disabled else "enabled")
     if old.scopes != new.scopes:
-        found.append(f"scopes: {' '.join(new.scopes) or 'none'}")
+        changes.append(f"scopes: {' '.join(new.scopes) or 'none'}")
     if old.login_scopes != new.login_scopes:
-        found.append(f"login scopes: {' '.join(new.login_scopes) or 'none'}")
+        changes.append(f"login scopes: {' '.join(new.login_scopes) or 'none'}")
     if old.redirects != new.redirects:
-        found.append("redirect URLs")
+        changes.append("redirect URLs")
     if old.metadata != new.metadata:
-        found.append("metadata")
-    return ", ".join(found)
+        changes.append("metadata")
+    return ", ".join(changes)

@@ -26,6 +26,7 @@ from __future__ import annotations
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from math import inf
 from typing import Any
@@ -192,21 +193,23 @@ class TokenCodec:
         self._wall = wall
         self._signed: dict[str, tuple[str, _TokenClaims]] = {}
         """The key IDs and claims of tokens with a verified signature, oldest first."""
-        self._known: dict[str, Identity] = {}
+        self._identities: dict[str, Identity] = {}
         """The identities of the verified tokens that are currently valid."""
         self._public: dict[str, Any] = {}
         """The public keys that have been imported to verify signatures, keyed by key ID."""
         self._has_accounts = has_accounts
         self._confirmed: dict[str, tuple[int, TokenStatus]] = {}
         """Members' responses about tokens, each valid for one `AuthStateMachine.invalidated`."""
-        self._private: tuple[str, Any] = ("", None)
+        self._private_key_id = ""
+        self._private_key: Any = None
+        """The private key that was last used, so that it isn't derived again for each token."""
 
     def changed(self) -> None:
         """Invalidate the cache after a change to the accounts, keys or revocations.
 
         Signatures need to be verified again only if a signing key has been removed.
         """
-        self._known.clear()
+        self._identities.clear()
         if not self._public.keys() <= self._state_machine.trusted_keys().keys():
             self._public.clear()
             self._signed.clear()
@@ -236,7 +239,8 @@ class TokenCodec:
         issuer: str = "",
     ) -> str:
         """Return a new token. Its `iss` claim is `issuer`, which defaults to the cluster's name."""
-        now, cluster = int(self._wall()), self._issuer()
+        now = int(self._wall())
+        cluster = self._issuer()
         claims: dict[str, Any] = {
             "iss": issuer or cluster,
             "sub": account.name,
@@ -267,6 +271,7 @@ class TokenCodec:
     ) -> str:
         """Return a copy of a verified token that only the node `holder` can use."""
         if identity.name.startswith(EXTERNAL_PREFIX):
+            # The provider's claims have a format of their own, so translate them into ours.
             claims = {
                 "iss": self._issuer(),
                 "sub": identity.name,
@@ -284,10 +289,11 @@ class TokenCodec:
         return self._sign(claims, key, keyring)
 
     def _sign(self, claims: dict[str, Any], key: SigningKey, keyring: Keyring) -> str:
-        if self._private[0] != key.id:
-            self._private = (key.id, _private_key(decrypt_key(key, keyring)))
+        if self._private_key_id != key.id:
+            self._private_key = _private_key(decrypt_key(key, keyring))
+            self._private_key_id = key.id
         header = {"alg": ALGORITHM, "typ": TYPE, "kid": key.id}
-        token = _encode(header, claims, self._private[1])
+        token = _encode(header, claims, self._private_key)
         if len(token) > limits.TOKEN_BYTES:
             raise LimitError(
                 f"the token for {claims['sub']!r} would be {len(token)} bytes, which exceeds the "
@@ -297,7 +303,7 @@ class TokenCodec:
 
     def cached_identity(self, token: str) -> Identity | None:
         """Return a token's cached identity, if it is still valid. This takes about 0.3 µs."""
-        identity = self._known.get(token)
+        identity = self._identities.get(token)
         if identity is not None and identity.expires + LEEWAY > self._wall():
             return identity
         return None
@@ -320,7 +326,7 @@ class TokenCodec:
             if identity.audience and identity.audience.isdisjoint(self._services):
                 audience = ", ".join(sorted(identity.audience))
                 raise invalid_token("misdirected", f"its audience is restricted to {audience}")
-            self._known[token] = identity
+            self._identities[token] = identity
         return identity
 
     def inspect(self, token: str) -> Identity:
@@ -328,17 +334,15 @@ class TokenCodec:
         signed = self._signed.get(token)
         if signed is None:
             signed = self._verify_signature(token)
-            if len(self._signed) >= limits.DECISIONS_MAX:
-                oldest = next(iter(self._signed))
-                del self._signed[oldest]
-                self._known.pop(oldest, None)
-                self._confirmed.pop(oldest, None)
-            self._signed[token] = signed
+            self._remember_signature(token, signed)
         key_id, claims = signed
-        now, issuer = self._wall(), self._issuer()
+        issuer = self._issuer()
         key_expiry = _expiry_of(self._signing_key(key_id, token))
-        if (origin := claims.cluster or claims.iss) != issuer:
+        origin = claims.cluster or claims.iss
+        if origin != issuer:
             raise _foreign_token(origin)
+
+        now = self._wall()
         if claims.exp + LEEWAY <= now:
             raise invalid_token("expired", "it has expired")
         if key_expiry <= now:
@@ -347,6 +351,7 @@ class TokenCodec:
             raise invalid_token(
                 "premature", "it is not yet valid; check for clock skew between hosts"
             )
+
         audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
         if issuer in audience:
             audience = frozenset()  # It is valid for the whole cluster.
@@ -356,15 +361,25 @@ class TokenCodec:
         return Identity(
             claims.sub,
             frozenset(claims.scope.split()),
-            claims.client_id,
-            audience,
-            min(claims.exp, key_expiry - LEEWAY),
-            claims.meta,
-            token,
+            client=claims.client_id,
+            audience=audience,
+            # `cached_identity` adds the leeway, which applies to tokens but not to keys.
+            expires=min(claims.exp, key_expiry - LEEWAY),
+            metadata=claims.meta,
+            token=token,
             held=held,
             holder=claims.cnf.node,
             is_service=claims.cnf.service,
         )
+
+    def _remember_signature(self, token: str, signed: tuple[str, _TokenClaims]) -> None:
+        # The other caches only hold tokens that are in `_signed`, so this bounds them too.
+        if len(self._signed) >= limits.DECISIONS_MAX:
+            oldest = next(iter(self._signed))
+            del self._signed[oldest]
+            self._identities.pop(oldest, None)
+            self._confirmed.pop(oldest, None)
+        self._signed[token] = signed
 
     def _verify_signature(self, token: str) -> tuple[str, _TokenClaims]:
         """Verify a token's signature, and return its key's ID and its claims."""
@@ -373,24 +388,11 @@ class TokenCodec:
                 "forged", f"it exceeds the maximum size of {limits.TOKEN_BYTES} bytes"
             )
         joserfc = jose()
-
-        def public_key(unverified: Any) -> Any:
-            # Nothing in the header is trusted, apart from the key's ID.
-            key = self._signing_key(unverified.headers().get("kid"), token)
-            if key.id not in self._public:
-                if not self._state_machine.is_trusted(key):
-                    raise invalid_token(
-                        "revoked",
-                        "its signing key was revoked along with a machine or a cluster secret; "
-                        "request a new token",
-                        UnknownKeyError,
-                    )
-                self._public[key.id] = joserfc.jwk.ECKey.import_key(_jwk(key.public))
-            return self._public[key.id]
-
         try:
-            decoded = joserfc.jwt.decode(token, public_key, algorithms=[ALGORITHM])
-        except UnauthorizedError:
+            decoded = joserfc.jwt.decode(
+                token, partial(self._public_key, token), algorithms=[ALGORITHM]
+            )
+        except UnauthorizedError:  # `_public_key` has raised it.
             raise
         except (joserfc.errors.JoseError, ValueError, TypeError, RecursionError) as error:
             reason = "it was not signed by this cluster, or has been tampered with"
@@ -402,6 +404,21 @@ class TokenCodec:
         except DECODE_ERRORS as error:
             raise invalid_token("forged", f"its claims are malformed: {error}") from error
 
+    def _public_key(self, token: str, unverified: Any) -> Any:
+        """Return the key to verify a token with. Nothing in its header is used but the key's ID."""
+        key = self._signing_key(unverified.headers().get("kid"), token)
+        if key.id not in self._public:
+            # Checking once is enough, because `changed` discards keys that lose their trust.
+            if not self._state_machine.is_trusted(key):
+                raise invalid_token(
+                    "revoked",
+                    "its signing key was revoked along with a machine or a cluster secret; "
+                    "request a new token",
+                    UnknownKeyError,
+                )
+            self._public[key.id] = jose().jwk.ECKey.import_key(_jwk(key.public))
+        return self._public[key.id]
+
     def _signing_key(self, key_id: object, token: str) -> SigningKey:
         if isinstance(key_id, str) and key_id in self._state_machine.keys:
             return self._state_machine.keys[key_id]
@@ -412,7 +429,8 @@ class TokenCodec:
         self, token: str, reason: str, kind: type[UnauthorizedError]
     ) -> UnauthorizedError:
         """Build the error for a token that is forged, unless it claims another issuer."""
-        origin = issuer = self._issuer()
+        issuer = self._issuer()
+        origin = issuer  # Unless the token is readable and says otherwise.
         with suppress(LookupError, AttributeError, ValueError, *DECODE_ERRORS):
             claims = claims_of(token)
             origin = claims.get("cluster") or claims["iss"]
@@ -434,6 +452,7 @@ class TokenCodec:
         if claims.sub.startswith(EXTERNAL_PREFIX):  # A bound copy of the provider's token.
             return frozenset(claims.scope.split())
         state_machine = self._state_machine
+        # If the token is newer than our replica, our copy of its account may be out of date.
         kind = NewerTokenError if claims.rev > state_machine.revision else UnauthorizedError
         for name in dict.fromkeys([claims.sub, claims.client_id]):
             account = state_machine.accounts.get(name)

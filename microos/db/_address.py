@@ -22,31 +22,51 @@ class ServerAddress(NamedTuple):
     name: str
 
 
-def parse_address(url: str, port: int, encrypted: str) -> ServerAddress:
+def parse_address(url: str, default_port: int, tls_scheme: str) -> ServerAddress:
     """Split a database URL into its components.
 
     Args:
-        port: The default port.
-        encrypted: The scheme that selects TLS, such as `cassandra+tls`.
+        default_port: The port of the servers for which the URL gives none.
+        tls_scheme: The scheme that selects TLS, such as `cassandra+tls`.
 
     Raises:
         ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
     """
     parts = urlsplit(url)
-    user, at, hosts = parts.netloc.rpartition("@")
-    name, _, password = user.partition(":")
-    try:
-        found = [urlsplit(f"//{host}") for host in hosts.split(",")]
-        servers = tuple((each.hostname or "", each.port or port) for each in found)
-    except ValueError:
-        servers = (("", port),)
-    plain = encrypted.partition("+")[0]
-    is_known = parts.scheme in (encrypted, plain) and not parts.query and not parts.fragment
-    if not is_known or not all(host for host, _ in servers):
+    user_info, at_sign, hosts = parts.netloc.rpartition("@")
+    servers = _parse_servers(hosts, default_port)
+    plain_scheme = tls_scheme.partition("+")[0]
+    has_known_scheme = parts.scheme in (tls_scheme, plain_scheme)
+    if not has_known_scheme or parts.query or parts.fragment or servers is None:
         raise ValueError(
-            f"invalid database URL: expected {plain}://USER:PASSWORD@HOST:PORT,HOST:PORT/NAME, or "
-            f"{encrypted}://… for TLS; percent-encode any special characters in the password"
+            f"invalid database URL: expected {plain_scheme}://USER:PASSWORD@HOST:PORT,HOST:PORT/"
+            f"NAME, or {tls_scheme}://… for TLS; percent-encode any special characters in the "
+            "password"
         )
-    credentials = (unquote(name), unquote(password)) if at else None
-    path = unquote(parts.path.strip("/"))
-    return ServerAddress(parts.scheme == encrypted, servers, credentials, path)
+    credentials = None
+    if at_sign:
+        user, _, password = user_info.partition(":")
+        credentials = (unquote(user), unquote(password))
+    return ServerAddress(
+        is_encrypted=parts.scheme == tls_scheme,
+        servers=servers,
+        credentials=credentials,
+        name=unquote(parts.path.strip("/")),
+    )
+
+
+def _parse_servers(hosts: str, default_port: int) -> tuple[tuple[str, int], ...] | None:
+    """Parse `HOST:PORT,HOST:PORT`, or return None if any part of it is malformed."""
+    servers = []
+    for host in hosts.split(","):
+        try:
+            parts = urlsplit(f"//{host}")
+            port = parts.port or default_port
+        except ValueError:
+            # Don't propagate this error. It quotes the port, which may be part of a password that
+            # wasn't escaped.
+            return None
+        if not parts.hostname:
+            return None
+        servers.append((parts.hostname, port))
+    return tuple(servers)

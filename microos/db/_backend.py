@@ -320,21 +320,21 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
     # This module takes more than 1 MB, and only nodes that serve a database need it.
     from importlib.metadata import entry_points
 
-    scheme, colon, _ = url.partition("://")
-    name = scheme.partition("+")[0] if colon else ""
-    make: Any
+    scheme, separator, _ = url.partition("://")
+    name = scheme.partition("+")[0] if separator else ""
+    backend_class: Any
     if name in BUILTIN_BACKENDS:
-        module, _, attribute = BUILTIN_BACKENDS[name].partition(":")
-        make = getattr(import_module(module), attribute)
+        module, _, class_name = BUILTIN_BACKENDS[name].partition(":")
+        backend_class = getattr(import_module(module), class_name)
     else:
-        found = {each.name: each for each in entry_points(group=ENTRY_POINT_GROUP)}
-        if name not in found:
+        plugins = {entry.name: entry for entry in entry_points(group=ENTRY_POINT_GROUP)}
+        if name not in plugins:
             # Omit the URL from the error message, because it may contain a password.
-            known = ", ".join(sorted({*BUILTIN_BACKENDS, *found}))
+            supported = ", ".join(sorted({*BUILTIN_BACKENDS, *plugins}))
             raise ValueError(
                 f"unsupported database URL scheme {name or 'none'!r} (supported schemes: "
-                f"{known}); expected a URL such as sqlite:///shop.db"
+                f"{supported}); expected a URL such as sqlite:///shop.db"
             )
-        make = found[name].load()
-    backend: DatabaseBackend = make(url, threads)
+        backend_class = plugins[name].load()
+    backend: DatabaseBackend = backend_class(url, threads)
     return backend

@@ -19,11 +19,11 @@ import ssl
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import chain, islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from microos._base.engine_errors import is_untrusted_certificate
 from microos._base.extras import missing_extra
@@ -92,11 +92,20 @@ offers millisecond precision.
 COLUMNS = ("_id", "_version", "_created", "_expires", "_data")
 OPERATORS = {"eq": "=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
 COMPARISONS: Mapping[str, Callable[[Any, Any], bool]] = {
-    **{name: getattr(operator, name) for name in ("eq", "lt", "gt")},
+    "eq": operator.eq,
+    "lt": operator.lt,
     "lte": operator.le,
+    "gt": operator.gt,
     "gte": operator.ge,
-    "in": lambda found, values: found in values,
+    "in": lambda stored, values: stored in values,
 }
+
+
+class _WhereClause(NamedTuple):
+    """The text of a CQL `WHERE` clause, and the values of its placeholders."""
+
+    text: str
+    values: list[Any]
 
 
 class _CassandraSession:
@@ -145,19 +154,22 @@ class CassandraBackend:
             return UnavailableError if is_serial else UncertainError
         if isinstance(error, driver.UnresolvableContactPoints | IsBootstrappingErrorMessage):
             return UnavailableError
-        others = driver.DriverException | ConnectionException | ErrorMessage
-        return UncertainError if isinstance(error, others) else None
+        if isinstance(error, driver.DriverException | ConnectionException | ErrorMessage):
+            return UncertainError
+        return None
 
     def identify(self, proposed: str) -> str:
         """See `DatabaseBackend`."""
         self._create("_database", "key int PRIMARY KEY, id text")
         path = self._path("_database")
         read = f"SELECT id FROM {path} WHERE key = 0"
-        found = list(self._execute(read))
-        if not found:
+        rows = list(self._execute(read))
+        if not rows:
+            # Another node may win the race, so read the ID back.
             self._execute(f"INSERT INTO {path} (key, id) VALUES (0, ?) IF NOT EXISTS", [proposed])
-            found = list(self._execute(read))
-        return str(found[0][0])
+            rows = list(self._execute(read))
+        (id,) = rows[0]
+        return str(id)
 
     def time(self) -> float:
         """See `DatabaseBackend`."""
@@ -183,13 +195,14 @@ class CassandraBackend:
                 [self._keyspace],
             )
         )
-        found: dict[str, dict[str, FieldKind]] = {
-            table: {} for table, name, _ in rows if name == "_id"
+        # The keyspace may also hold other tables. Ours are those that have an `_id` column.
+        tables: dict[str, dict[str, FieldKind]] = {
+            table: {} for table, column, _ in rows if column == "_id"
         }
-        for table, name, kind in rows:
-            if table in found and not name.startswith("_"):
-                found[table][name] = TYPES[kind]
-        return found
+        for table, column, column_type in rows:
+            if table in tables and not column.startswith("_"):
+                tables[table][column] = TYPES[column_type]
+        return tables
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
         """See `DatabaseBackend`."""
@@ -213,6 +226,25 @@ class CassandraBackend:
     def write(self, writes: Sequence[RowWrite]) -> bool:
         """See `DatabaseBackend`."""
         (write,) = writes
+        id = write.row.id
+        path = self._path(write.table)
+        values = self._column_values(write)
+        if write.version:
+            changes = ", ".join(f'"{name}" = ?' for name in values)
+            update = f'UPDATE {path} SET {changes} WHERE "_id" = ? IF "_version" = ?'
+            return self._execute_conditional(update, id, [*values.values(), id, write.version])
+
+        placeholders = ", ".join("?" * len(values))
+        insert = (
+            f'INSERT INTO {path} ({_quoted(values)}, "_id") '
+            f"VALUES ({placeholders}, ?) IF NOT EXISTS"
+        )
+        # Leave columns unset, because Cassandra would write a tombstone for each null.
+        parameters = [UNSET_VALUE if value is None else value for value in values.values()]
+        return self._execute_conditional(insert, id, [*parameters, id])
+
+    def _column_values(self, write: RowWrite) -> dict[str, Any]:
+        """Return the new value of each of a table's columns, except for the primary key."""
         row = write.row
         values: dict[str, Any] = {
             "_version": row.version,
@@ -222,29 +254,14 @@ class CassandraBackend:
             "_data": row.data,
             **{name: index_value(value) for name, value in write.fields.items()},
         }
+        # An update leaves the columns that it doesn't mention alone, so searches would still find
+        # the row by its old values. Set the remaining columns to null.
         with self._connected() as client:
-            known = client.session.cluster.metadata.keyspaces[self._keyspace].tables
-            if write.table in known:
-                values = {**dict.fromkeys(known[write.table].columns), **values}
+            tables = client.session.cluster.metadata.keyspaces[self._keyspace].tables
+            if write.table in tables:
+                values = dict.fromkeys(tables[write.table].columns) | values
                 del values["_id"]
-        if write.version:
-            # Set the remaining columns to null.
-            changes = ", ".join(f'"{name}" = ?' for name in values)
-            statement = (
-                f'UPDATE {self._path(write.table)} SET {changes} WHERE "_id" = ? IF "_version" = ?'
-            )
-            return self._execute_conditional(
-                statement, row.id, [*values.values(), row.id, write.version]
-            )
-        # Leave columns unset, because Cassandra would write a tombstone for each null.
-        values = {name: UNSET_VALUE if v is None else v for name, v in values.items()}
-        placeholders = ", ".join("?" * len(values))
-        return self._execute_conditional(
-            f'INSERT INTO {self._path(write.table)} ({_quoted(values)}, "_id") '
-            f"VALUES ({placeholders}, ?) IF NOT EXISTS",
-            row.id,
-            [*values.values(), row.id],
-        )
+        return values
 
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
@@ -258,40 +275,55 @@ class CassandraBackend:
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
-        if not query.order and not query.reverse:
-            rows = self._rows(table, query, query.after and query.after[1])
-            return [row for row, _ in islice(rows, query.limit)]
-        conditions, after = query.conditions, None
+        if query.order or query.reverse:
+            return self._search_sorted(table, query)
+        after_id = None
         if query.after is not None:
-            value, id = query.after
-            after = (index_value(value) if query.order else "", id)
-            if query.order:  # Filtering on the sort field skips most rows from earlier pages.
+            _, after_id = query.after
+        return [row for row, _ in islice(self._rows(table, query, after_id), query.limit)]
+
+    def _search_sorted(self, table: str, query: RowQuery) -> list[StoredRow]:
+        """Scan all matching rows, and keep the page that follows the cursor.
+
+        Rows are compared by their sort value and then by their ID. Without a sort field, every row
+        has the same sort value, the empty string.
+        """
+        conditions = query.conditions
+        cursor = None
+        if query.after is not None:
+            last_value, last_id = query.after
+            if query.order:
+                cursor = (index_value(last_value), last_id)
+                # Filtering on the sort field skips most rows from earlier pages.
                 comparison = "lte" if query.reverse else "gte"
-                conditions += (FieldCondition(query.order, comparison, value),)
-        select, is_next = heapq.nsmallest, operator.gt
-        if query.reverse:
-            select, is_next = heapq.nlargest, operator.lt
-        rows = self._rows(table, RowQuery(query.now, conditions, query.order))
-        sortable = (
-            ((value if query.order else "", row.id), row)
-            for row, value in rows
-            if value is not None or not query.order
-        )
-        following = (each for each in sortable if after is None or is_next(each[0], after))
-        return [row for _, row in select(query.limit, following, key=operator.itemgetter(0))]
+                conditions += (FieldCondition(query.order, comparison, last_value),)
+            else:
+                cursor = ("", last_id)
+        follows = operator.lt if query.reverse else operator.gt
+
+        # This is a generator so that only one page of rows is in memory at a time.
+        def keyed_rows() -> Iterator[tuple[tuple[Any, str], StoredRow]]:
+            for row, value in self._rows(table, RowQuery(query.now, conditions, query.order)):
+                sort_value = value if query.order else ""
+                if sort_value is None:
+                    continue
+                key = (sort_value, row.id)
+                if cursor is None or follows(key, cursor):
+                    yield key, row
+
+        first_page = heapq.nlargest if query.reverse else heapq.nsmallest
+        return [row for _, row in first_page(query.limit, keyed_rows(), key=operator.itemgetter(0))]
 
     def count(self, table: str, query: RowQuery) -> int:
         """See `DatabaseBackend`."""
-        selections, others = _split_conditions(query)
-        if others:
+        clauses, client_side = _split_conditions(query)
+        if client_side:
             return sum(1 for _ in self._rows(table, query))
-        return sum(
-            count
-            for where, values in selections
-            for (count,) in self._execute(
-                f"SELECT COUNT(*) FROM {self._path(table)} WHERE {where} ALLOW FILTERING", values
-            )
-        )
+        total = 0
+        for where in clauses:
+            select = f"SELECT COUNT(*) FROM {self._path(table)} WHERE {where.text} ALLOW FILTERING"
+            total += sum(count for (count,) in self._execute(select, where.values))
+        return total
 
     def _rows(
         self, table: str, query: RowQuery, after: str | None = None
@@ -301,32 +333,35 @@ class CassandraBackend:
         Args:
             after: The ID of the row to resume after.
         """
-        selections, others = _split_conditions(query)
-        fields = [*(each.field for each in others), query.order or "_id"]
-        columns = f'token("_id"), {_quoted((*COLUMNS, *fields))}'
-        fetch_size = FETCH_SIZE if others or not query.limit else query.limit
-        results = []
+        clauses, client_side = _split_conditions(query)
+        # Each result consists of the token, the `StoredRow`, the fields that the client-side
+        # conditions need, and the sort field.
+        fields = [*(condition.field for condition in client_side), query.order or "_id"]
+        select = f'SELECT token("_id"), {_quoted((*COLUMNS, *fields))} FROM {self._path(table)}'
+        # If Cassandra evaluates all of the conditions, `limit` rows are enough to fill the page.
+        fetch_size = query.limit if query.limit and not client_side else FETCH_SIZE
+
         with self._connected():  # Keep the session open, because result pages are fetched lazily.
-            for where, values in selections:
+            results = []
+            for where, values in clauses:
                 if after is not None:
-                    where, values = f'token("_id") > token(?) AND {where}', [after, *values]
-                select = f"SELECT {columns} FROM {self._path(table)}"
-                result = self._execute(
-                    f"{select} WHERE {where} ALLOW FILTERING", values, fetch_size
-                )
+                    where = f'token("_id") > token(?) AND {where}'
+                    values = [after, *values]
+                statement = f"{select} WHERE {where} ALLOW FILTERING"
                 # Wrap the result set in an iterator, because it restarts on every call to `iter`.
-                results.append(chain(result))
-            merged = heapq.merge(*results, key=operator.itemgetter(0))
-            for number, (_, *found) in enumerate(merged):
-                if number == SCAN_ROWS_MAX:
+                results.append(chain(self._execute(statement, values, fetch_size)))
+
+            in_token_order = heapq.merge(*results, key=operator.itemgetter(0))
+            for scanned, (_token, *columns, sort_value) in enumerate(in_token_order):
+                if scanned == SCAN_ROWS_MAX:
                     raise RejectedError(
                         f"table {table!r}: no Cassandra index supports this search, so it would "
                         f"scan more than {SCAN_ROWS_MAX} records; add an equality condition or "
                         "omit `order_by`"
                     )
-                row, compared = found[: len(COLUMNS)], found[len(COLUMNS) :]
-                if all(map(_satisfies, others, compared)):
-                    yield StoredRow(*row), compared[-1]
+                field_values = columns[len(COLUMNS) :]
+                if all(map(_satisfies, client_side, field_values)):
+                    yield StoredRow(*columns[: len(COLUMNS)]), sort_value
 
     def purge(self, table: str, now: int) -> bool:
         """See `DatabaseBackend`."""
@@ -359,6 +394,8 @@ class CassandraBackend:
             retry: Whether the driver may retry on another server after an error.
         """
         deadline = time.monotonic() + INDEX_TIMEOUT
+        # An existing session may have given up on servers that have since recovered, so it is worth
+        # one attempt with a new session. `_connected` discards the old one.
         may_reconnect = self._client is not None
         while True:
             try:
@@ -429,7 +466,9 @@ class CassandraBackend:
     def close(self) -> None:
         """See `DatabaseBackend`."""
         with self._connecting:
-            client, self._client, self._is_closed = self._client, None, True
+            client = self._client
+            self._client = None
+            self._is_closed = True
         if client is not None:
             self._close_if_unused(client)
 
@@ -448,43 +487,49 @@ def _is_misconfigured(error: Exception) -> bool:
     return bool(is_denied) and not re.search(DISGUISED_OUTAGE, str(error))
 
 
-def _quoted(columns: Any) -> str:
+def _quoted(columns: Iterable[str]) -> str:
     return ", ".join(f'"{name}"' for name in columns)
 
 
-def _split_conditions(query: RowQuery) -> tuple[list[tuple[str, list[Any]]], list[FieldCondition]]:
+def _split_conditions(query: RowQuery) -> tuple[list[_WhereClause], list[FieldCondition]]:
     """Split a query into CQL WHERE clauses and the conditions to evaluate on the client side.
 
-    The result of the query is the union of the rows that the clauses select.
+    The result of the query is the union of the rows that the clauses select. There is one clause
+    for each value of the first `in` condition, or a single clause if there is no such condition.
     """
-    where, values = ['"_expires" > ?'], [query.now]
-    others: list[FieldCondition] = []
+    terms = ['"_expires" > ?']
+    values = [query.now]
+    client_side: list[FieldCondition] = []
     alternatives: FieldCondition | None = None
     for condition in query.conditions:
-        value = condition.value
         if condition.operator == "in" and alternatives is None:
             alternatives = condition
-        elif (
-            condition.operator == "in"
-            or value is None
-            or (condition.operator != "eq" and isinstance(value, str | bool))
-        ):
-            others.append(condition)
+        elif _is_supported_by_index(condition):
+            terms.append(f'"{condition.field}" {OPERATORS[condition.operator]} ?')
+            values.append(index_value(condition.value))
         else:
-            where.append(f'"{condition.field}" {OPERATORS[condition.operator]} ?')
-            values.append(index_value(value))
-    text = " AND ".join(where)
+            client_side.append(condition)
+    text = " AND ".join(terms)
     if alternatives is None:
-        return [(text, values)], others
+        return [_WhereClause(text, values)], client_side
+
     text += f' AND "{alternatives.field}" = ?'
-    different = dict.fromkeys(map(index_value, alternatives.value))
-    return [(text, [*values, value]) for value in different], others
+    # A repeated value would select its rows twice.
+    distinct = dict.fromkeys(map(index_value, alternatives.value))
+    return [_WhereClause(text, [*values, value]) for value in distinct], client_side
 
 
-def _satisfies(condition: FieldCondition, found: Any) -> bool:
+def _is_supported_by_index(condition: FieldCondition) -> bool:
+    """Return whether a condition is a non-null equality, or a range of numbers or timestamps."""
+    if condition.operator == "in" or condition.value is None:
+        return False
+    return condition.operator == "eq" or not isinstance(condition.value, str | bool)
+
+
+def _satisfies(condition: FieldCondition, stored: Any) -> bool:
     """Return whether a stored value satisfies a condition."""
     value = condition.value
-    if found is None or value is None:
-        return found is value
+    if stored is None or value is None:
+        return stored is value
     expected = list(map(index_value, value)) if condition.operator == "in" else index_value(value)
-    return COMPARISONS[condition.operator](found, expected)
+    return COMPARISONS[condition.operator](stored, expected)

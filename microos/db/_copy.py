@@ -7,7 +7,14 @@ from contextlib import closing
 from typing import Any
 
 from microos._base import limits
-from microos.db._backend import DatabaseBackend, RowQuery, RowWrite, open_backend, url_text
+from microos.db._backend import (
+    DatabaseBackend,
+    FieldKinds,
+    RowQuery,
+    RowWrite,
+    open_backend,
+    url_text,
+)
 from microos.db._fields import IndexedFields
 from microos.db._outbox import SCHEMA as OUTBOX
 from microos.errors import ConflictError, RejectedError
@@ -38,28 +45,13 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         {'orders': 1200}
     """
     with (
-        closing(open_backend(url_text(source), 1)) as old,
-        closing(open_backend(url_text(target), 1)) as new,
+        closing(open_backend(url_text(source), threads=1)) as old,
+        closing(open_backend(url_text(target), threads=1)) as new,
     ):
         if hasattr(old, "needs_primary"):
             old.needs_primary = False  # The source may have been made read-only for the copy.
-        tables = {} if getattr(old, "is_missing", False) else dict(old.tables())
-        if not tables:
-            raise RejectedError("the source database has no microos tables; check its URL")
-        if used := new.tables():
-            raise ConflictError(
-                f"the target database already has tables ({', '.join(used)}); use an empty one",
-                reason="exists",
-            )
-        if not new.has_transactions and OUTBOX.name in tables:
-            del tables[OUTBOX.name]
-            if old.search(OUTBOX.name, RowQuery(0, limit=1)):
-                raise RejectedError(
-                    "the source has unpublished events, and the target doesn't support the outbox; "
-                    f"serve the source until its table {OUTBOX.name!r} is empty"
-                )
         counts = {}
-        for name, kinds in tables.items():
+        for name, kinds in _tables_to_copy(old, new).items():
             new.prepare(name, kinds)
             counts[name] = _copy_rows(old, new, name, IndexedFields(name, kinds))
         # Assign the ID last, so that the cluster rejects an incomplete copy.
@@ -73,17 +65,44 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         return counts
 
 
+def _tables_to_copy(old: DatabaseBackend, new: DatabaseBackend) -> dict[str, FieldKinds]:
+    """Return the source's tables, after checking that the target can take all of their rows."""
+    # Connecting to a mistyped SQLite path would create an empty file there.
+    is_missing = getattr(old, "is_missing", False)
+    tables = {} if is_missing else dict(old.tables())
+    if not tables:
+        raise RejectedError("the source database has no microos tables; check its URL")
+    if existing := new.tables():
+        raise ConflictError(
+            f"the target database already has tables ({', '.join(existing)}); use an empty one",
+            reason="exists",
+        )
+    if not new.has_transactions and OUTBOX.name in tables:
+        if old.search(OUTBOX.name, RowQuery(now=0, limit=1)):
+            raise RejectedError(
+                "the source has unpublished events, and the target doesn't support the outbox; "
+                f"serve the source until its table {OUTBOX.name!r} is empty"
+            )
+        del tables[OUTBOX.name]
+    return tables
+
+
 def _copy_rows(
     old: DatabaseBackend, new: DatabaseBackend, table: str, fields: IndexedFields
 ) -> int:
-    count, after = 0, None
-    while rows := old.search(table, RowQuery(0, after=after, limit=limits.DB_PAGE_MAX)):
-        writes = [RowWrite(table, row, fields.values(row.data), 0) for row in rows]
-        for batch in [writes] if new.has_transactions else [[write] for write in writes]:
+    """Copy a table page by page, including its expired rows, and return the number of rows."""
+    count = 0
+    cursor = None
+    while rows := old.search(table, RowQuery(now=0, after=cursor, limit=limits.DB_PAGE_MAX)):
+        inserts = [RowWrite(table, row, fields.values(row.data), version=0) for row in rows]
+        # A backend without transactions accepts only one write at a time.
+        batches = [inserts] if new.has_transactions else [[insert] for insert in inserts]
+        for batch in batches:
             if not new.write(batch):
                 raise ConflictError(
                     f"another process is writing to the target's table {table!r}; stop it",
                     reason="exists",
                 )
-        count, after = count + len(rows), (None, rows[-1].id)
+        count += len(rows)
+        cursor = (None, rows[-1].id)
     return count

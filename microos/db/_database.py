@@ -26,6 +26,7 @@ from microos.db import _outbox as outbox
 from microos.db._backend import (
     NEVER,
     DatabaseBackend,
+    FieldKind,
     FieldKinds,
     FieldValue,
     RowQuery,
@@ -69,6 +70,19 @@ class WriteRequest(NamedTuple):
     events: Sequence[EventRecord]
 
 
+class _PlannedWrite(NamedTuple):
+    """A request of a batch whose condition holds."""
+
+    position: int
+    """The request's position in the batch."""
+    writes: list[RowWrite]
+    """The record's row, followed by its outbox rows."""
+
+    @property
+    def version(self) -> int:
+        return self.writes[0].row.version
+
+
 class Database:
     """A database that this node serves.
 
@@ -93,31 +107,35 @@ class Database:
     def read(self, schema: TableDefinition, id: str) -> StoredRow | None:
         """Return a record, or None if it doesn't exist or has expired."""
         self._table(schema)
-        row = self.backend.read(schema.name, id)
-        return None if row is None or row.expires <= self.now() else row
+        return _unless_expired(self.backend.read(schema.name, id), self.now())
 
     def read_batch(
         self, keys: Sequence[tuple[TableDefinition, str]]
     ) -> list[StoredRow | Exception | None]:
         """Like `read` for each table and ID, but return its exception rather than raising it."""
         try:
-            found, now = self._read_rows(keys), self.now()
+            rows = self._read_rows(keys)
         except Exception as error:
             if self._is_outage(error):
                 raise
             # Only some of the tables may be at fault.
-            return [_outcome(partial(self.read, *key)) for key in keys]
-        rows = [found.get((schema.name, id)) for schema, id in keys]
-        return [None if row is None or row.expires <= now else row for row in rows]
+            return [_outcome(partial(self.read, schema, id)) for schema, id in keys]
+        now = self.now()
+        return [_unless_expired(rows.get((schema.name, id)), now) for schema, id in keys]
 
     def _read_rows(
         self, keys: Sequence[tuple[TableDefinition, str]]
     ) -> dict[tuple[str, str], StoredRow]:
-        ids: dict[str, list[str]] = {}
+        """Return the rows that exist by table name and ID, using one query per table."""
+        ids_by_table: dict[str, list[str]] = {}
         for schema, id in keys:
             self._table(schema)
-            ids.setdefault(schema.name, []).append(id)
-        return {(name, row.id): row for name in ids for row in self._read_many(name, ids[name])}
+            ids_by_table.setdefault(schema.name, []).append(id)
+        rows = {}
+        for table, ids in ids_by_table.items():
+            for row in self._read_many(table, ids):
+                rows[table, row.id] = row
+        return rows
 
     def search(self, schema: TableDefinition, search: SearchRequest) -> SearchResponse:
         """Return one page of matching records.
@@ -133,25 +151,20 @@ class Database:
             )
         order = search.order_by
         if order:
-            table.kind(order)
+            table.kind(order)  # This raises if the field isn't indexed.
         conditions = table.conditions(search.where)
         if conditions is None:
             return SearchResponse((), "")
         after = _decode_cursor(search.after, order) if search.after else None
+        # Ask for one extra row, which reveals whether there is another page.
         query = RowQuery(self.now(), conditions, order, search.reverse, after, search.limit + 1)
-        found = self.backend.search(schema.name, query)
-        rows: list[StoredRow] = []
-        size = 0
-        for row in found[: search.limit]:
-            if size > limits.DB_PAGE_BYTES:
-                break
-            rows.append(row)
-            size += len(row.data.encode())
-        if len(rows) == len(found):
-            return SearchResponse(tuple(rows), "")
-        value = table.values(rows[-1].data)[order] if order else None
-        cursor = urlsafe_b64encode(encode((order, value, rows[-1].id)))
-        return SearchResponse(tuple(rows), cursor.decode())
+        matches = self.backend.search(schema.name, query)
+        page = _within_page_size(matches[: search.limit])
+        if len(page) == len(matches):
+            return SearchResponse(page, next="")
+        last = page[-1]
+        sort_value = table.values(last.data)[order] if order else None
+        return SearchResponse(page, next=_encode_cursor(order, sort_value, last.id))
 
     def select(self, schema: TableDefinition, query: RowQuery) -> Sequence[StoredRow]:
         """Return the rows that match a query of our own, which needs no validation."""
@@ -193,12 +206,13 @@ class Database:
         request = WriteRequest(schema, id, data, mode, version, ttl, events)
         values = self._indexed_values(request)
         # In `create` mode the record is unlikely to exist, so skip the initial read.
-        found = None if mode == "create" else self.backend.read(schema.name, id)
+        stored = None if mode == "create" else self.backend.read(schema.name, id)
         for _ in range(ATTEMPTS):
-            writes = self._plan(request, values, found)
+            writes = self._plan(request, values, stored)
             if self._commit(partial(self.backend.write, writes)):
                 return writes[0].row.version
-            found = self.backend.read(schema.name, id)
+            # The row isn't as we assumed, so check the condition again with its current state.
+            stored = self.backend.read(schema.name, id)
         raise self._overloaded(schema, id)
 
     def write_batch(self, requests: Sequence[WriteRequest]) -> list[int | Exception]:
@@ -207,41 +221,78 @@ class Database:
         The writes that can't be part of the transaction are then made one by one, so that no write
         fails because of another.
         """
-        results: dict[int, int | Exception] = {}
-        planned: dict[tuple[str, str], tuple[int, list[RowWrite]]] = {}
-        try:
-            keys = [(each.schema, each.id) for each in requests if each.mode != "create"]
-            found = self._read_rows(keys)
-            for number, request in enumerate(requests):
-                if (key := (request.schema.name, request.id)) not in planned:
-                    with suppress(MicroosError):  # `write` will raise it again.
-                        values = self._indexed_values(request)
-                        planned[key] = number, self._plan(request, values, found.get(key))
-            writes = [write for _, each in planned.values() for write in each]
-            if not self.backend.has_transactions:
-                outcomes = self._commit(partial(self.backend.write_each, writes))  # type: ignore[attr-defined]
-                for (number, (write,)), outcome in zip(planned.values(), outcomes, strict=True):
-                    if isinstance(outcome, Exception):
-                        results[number] = self._write_failure(outcome)
-                    elif outcome:
-                        results[number] = write.row.version
-            elif len(writes) > 0 and self._commit(partial(self.backend.write, writes)):
-                results = {number: each[0].row.version for number, each in planned.values()}
-        except UncertainWriteError as error:
-            results = {number: error for number, _ in planned.values()}
-        except Exception:
-            pass  # Nothing was written, and each write is about to get an attempt of its own.
+        results = self._write_together(requests)
         outage: Exception | None = None
-        for number, request in enumerate(requests):
-            if number not in results:
-                try:
-                    results[number] = outage or self.write(*request)
-                except Exception as error:
-                    results[number] = error
-                    # Don't wait for the same timeout again and again.
-                    if self._is_outage(error):
-                        outage = error
-        return [results[number] for number in range(len(requests))]
+        for position, request in enumerate(requests):
+            if position in results:
+                continue
+            if outage is not None:
+                # Don't wait for the same timeout again and again.
+                results[position] = outage
+                continue
+            try:
+                results[position] = self.write(*request)
+            except Exception as error:
+                results[position] = error
+                if self._is_outage(error):
+                    outage = error
+        return [results[position] for position in range(len(requests))]
+
+    def _write_together(self, requests: Sequence[WriteRequest]) -> dict[int, int | Exception]:
+        """Make one attempt at a batch, and return the results that are final, by position.
+
+        The requests that have no result had no effect, so it is safe to try them again.
+        """
+        planned: list[_PlannedWrite] = []
+        try:
+            planned = self._plan_batch(requests)
+            if self.backend.has_transactions:
+                return self._commit_all(planned)
+            return self._commit_each(planned)
+        except UncertainWriteError as error:
+            # These writes must not be repeated. If they were applied, they would conflict with
+            # themselves, or publish their events twice.
+            return {plan.position: error for plan in planned}
+        except Exception:
+            return {}  # Nothing was written, and each write is about to get an attempt of its own.
+
+    def _plan_batch(self, requests: Sequence[WriteRequest]) -> list[_PlannedWrite]:
+        """Plan the first valid write to each record. Any later one depends on its outcome."""
+        stored = self._read_rows(
+            [(request.schema, request.id) for request in requests if request.mode != "create"]
+        )
+        planned: dict[tuple[str, str], _PlannedWrite] = {}
+        for position, request in enumerate(requests):
+            key = (request.schema.name, request.id)
+            if key in planned:
+                continue
+            with suppress(MicroosError):  # `write` will raise it again.
+                values = self._indexed_values(request)
+                planned[key] = _PlannedWrite(position, self._plan(request, values, stored.get(key)))
+        return list(planned.values())
+
+    def _commit_all(self, planned: Sequence[_PlannedWrite]) -> dict[int, int | Exception]:
+        """Apply the writes in one transaction, which a single conflict rolls back."""
+        writes = [write for plan in planned for write in plan.writes]
+        if not writes:
+            return {}
+        was_applied = self._commit(partial(self.backend.write, writes))
+        if not was_applied:
+            return {}
+        return {plan.position: plan.version for plan in planned}
+
+    def _commit_each(self, planned: Sequence[_PlannedWrite]) -> dict[int, int | Exception]:
+        """Apply the writes independently, and omit those that had a conflict from the result."""
+        # Without transactions there are no outbox rows, so each plan consists of one write.
+        writes = [plan.writes[0] for plan in planned]
+        outcomes = self._commit(partial(self.backend.write_each, writes))  # type: ignore[attr-defined]
+        results: dict[int, int | Exception] = {}
+        for plan, outcome in zip(planned, outcomes, strict=True):
+            if isinstance(outcome, Exception):
+                results[plan.position] = self._write_failure(outcome)
+            elif outcome:
+                results[plan.position] = plan.version
+        return results
 
     def _commit(self, write: Callable[[], R]) -> R:
         """Call a backend method that changes records. Only these can have an uncertain outcome."""
@@ -281,19 +332,24 @@ class Database:
         return values
 
     def _plan(
-        self, request: WriteRequest, values: Mapping[str, FieldValue], found: StoredRow | None
+        self, request: WriteRequest, values: Mapping[str, FieldValue], stored: StoredRow | None
     ) -> list[RowWrite]:
         """Check a write's condition, and return its row followed by its outbox rows."""
-        schema, id, data, mode, version, ttl, events = request
+        schema, id, data, mode, if_version, ttl, events = request
         now = self.now()
-        current = found if found is not None and found.expires > now else None
-        self._check(schema, id, current, mode, version)
-        before = 0 if found is None else found.version
-        new = max(now, before + 1)
+        current = _unless_expired(stored, now)
+        self._check(schema, id, current, mode, if_version)
+
+        # An expired row is absent as far as the caller is concerned, but until it has been purged,
+        # the backend must replace it rather than insert a new one.
+        stored_version = 0 if stored is None else stored.version
+        # The version must increase even if the clock hasn't.
+        version = max(now, stored_version + 1)
+        created = version if current is None else current.created
         expires = NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER))
-        row = StoredRow(id, new, new if current is None else current.created, expires, data)
+        row = StoredRow(id, version, created, expires, data)
         return [
-            RowWrite(schema.name, row, values, before),
+            RowWrite(schema.name, row, values, stored_version),
             *outbox.writes(schema.name, row, events),
         ]
 
@@ -305,13 +361,12 @@ class Database:
         """
         self._table(schema)
         for _ in range(ATTEMPTS):
-            found = self.backend.read(schema.name, id)
-            current = found if found is not None and found.expires > self.now() else None
+            stored = self.backend.read(schema.name, id)
             if version is not None:
-                self._check(schema, id, current, "put", version)
-            if found is None:
+                self._check(schema, id, _unless_expired(stored, self.now()), "put", version)
+            if stored is None:
                 return
-            if self._commit(partial(self.backend.delete, schema.name, id, found.version)):
+            if self._commit(partial(self.backend.delete, schema.name, id, stored.version)):
                 return
         raise self._overloaded(schema, id)
 
@@ -330,9 +385,9 @@ class Database:
         missing some tables.
         """
         with self._preparing:
-            found = self.backend.tables()
-            for name, known in list(self._tables.items()):
-                if found.get(name) != known.kinds:
+            actual = self.backend.tables()
+            for name, cached in list(self._tables.items()):
+                if actual.get(name) != cached.kinds:
                     del self._tables[name]
 
     def _check(
@@ -343,6 +398,11 @@ class Database:
         mode: WriteMode,
         version: int | None,
     ) -> None:
+        """Raise `ConflictError` unless a record is in the state that a write requires.
+
+        Args:
+            version: The required version: 0 if the record must not exist, or None for any.
+        """
         where = f"table {schema.name!r}, record {id!r}"
         if current is None:
             if mode == "update" or version:
@@ -383,41 +443,64 @@ class Database:
 
     def _table(self, schema: TableDefinition) -> IndexedFields:
         """Return a table's indexed fields, creating the table and any new fields on first use."""
-        known = self._tables.get(schema.name)
-        if known is None or not (schema.fields or {}).items() <= known.kinds.items():
-            with self._preparing:
-                known = self._tables[schema.name] = self._prepare_table(schema)
-        return known
+        table = self._tables.get(schema.name)
+        declared = schema.fields or {}
+        if table is not None and declared.items() <= table.kinds.items():
+            return table
+        with self._preparing:
+            table = self._prepare_table(schema)
+            self._tables[schema.name] = table
+        return table
 
     def _prepare_table(self, schema: TableDefinition) -> IndexedFields:
+        """Create whatever the database lacks of a table, and return all of the table's fields."""
         tables = self.backend.tables()
-        found = tables.get(schema.name)
-        if schema.fields is None:
-            if found is None:
+        exists = schema.name in tables
+        stored = tables.get(schema.name, {})
+        if schema.fields is None:  # An untyped handle never changes the schema.
+            if not exists:
                 raise RejectedError(
                     f"table {schema.name!r} does not exist in database {self.name!r}; `microos db "
                     f"list {self.name}` lists the tables"
                 )
-            return IndexedFields(schema.name, found)
-        known = found or {}
+            return IndexedFields(schema.name, stored)
+
+        added: dict[str, FieldKind] = {}
         for name, kind in schema.fields.items():
-            if known.get(name, kind) != kind:
+            if name not in stored:
+                added[name] = kind
+            elif stored[name] != kind:
                 raise RejectedError(
-                    f"table {schema.name!r}: the field {name!r} is stored as {known[name]}, but "
+                    f"table {schema.name!r}: the field {name!r} is stored as {stored[name]}, but "
                     f"the application declares it as {kind}; rename the field"
                 )
-        new = {name: kind for name, kind in schema.fields.items() if name not in known}
-        if found is None:
+        if not exists:
             _check_case("table", [schema.name], tables)
-        _check_case(f"table {schema.name!r}: the field", new, known)
-        if len(known) + len(new) > limits.DB_FIELDS:
+        _check_case(f"table {schema.name!r}: the field", added, stored)
+        if len(stored) + len(added) > limits.DB_FIELDS:
             raise LimitError(
                 f"table {schema.name!r}: at most {limits.DB_FIELDS} fields can be indexed; move "
                 "some fields into a nested object"
             )
-        if new or found is None:
-            self.backend.prepare(schema.name, new)
-        return IndexedFields(schema.name, {**known, **new})
+        if added or not exists:
+            self.backend.prepare(schema.name, added)
+        return IndexedFields(schema.name, {**stored, **added})
+
+
+def _unless_expired(row: StoredRow | None, now: int) -> StoredRow | None:
+    return None if row is None or row.expires <= now else row
+
+
+def _within_page_size(rows: Sequence[StoredRow]) -> tuple[StoredRow, ...]:
+    """Return the rows up to and including the one that takes them over `DB_PAGE_BYTES`."""
+    page = []
+    size = 0
+    for row in rows:
+        page.append(row)
+        size += len(row.data.encode())
+        if size > limits.DB_PAGE_BYTES:
+            break
+    return tuple(page)
 
 
 def _outcome(read: Callable[[], StoredRow | None]) -> StoredRow | Exception | None:
@@ -427,9 +510,9 @@ def _outcome(read: Callable[[], StoredRow | None]) -> StoredRow | Exception | No
         return error
 
 
-def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
+def _check_case(what: str, new: Iterable[str], existing: Iterable[str]) -> None:
     """Reject names that differ only in case, because some databases are case-insensitive."""
-    names = {name.lower(): name for name in known}
+    names = {name.lower(): name for name in existing}
     for name in new:
         other = names.setdefault(name.lower(), name)
         if other != name:
@@ -441,6 +524,10 @@ def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
 _cursor_decoder: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
 
 
+def _encode_cursor(order: str, sort_value: FieldValue | None, id: str) -> str:
+    return urlsafe_b64encode(encode((order, sort_value, id))).decode()
+
+
 def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
     """Return the sort value and the ID that a cursor encodes.
 
@@ -449,14 +536,14 @@ def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
             order.
     """
     try:
-        found, value, id = _cursor_decoder(urlsafe_b64decode(cursor))
+        cursor_order, value, id = _cursor_decoder(urlsafe_b64decode(cursor))
     except (ValueError, RemoteProtocolError) as error:
         raise RejectedError(
             f"`after` must be the `next` cursor from a previous page, got {cursor!r}"
         ) from error
-    if found != order:
+    if cursor_order != order:
         raise RejectedError(
-            f"the `after` cursor was created with order_by={found!r}, but this search uses "
-            f"order_by={order!r}; use the same sort order for all pages"
+            f"the `after` cursor was created with order_by={cursor_order!r}, but this search "
+            f"uses order_by={order!r}; use the same sort order for all pages"
         )
     return value, id

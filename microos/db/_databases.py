@@ -128,7 +128,7 @@ class Databases(Handle):
         self._name = name
         self._offer = offer
         self._leader_tasks = leader_tasks
-        self._served: dict[str, None] = {}
+        self._served: set[str] = set()
         self._outboxes: dict[str, Outbox] = {}
 
     @overload
@@ -161,27 +161,31 @@ class Databases(Handle):
         arguments: tuple[Any, ...],
         timeout: float | None,
     ) -> T:
+        """Send a request to a node that serves a database, and describe failures in its terms."""
         endpoint = _DatabaseEndpoint(f"db.{database}.{function}", function in IDEMPOTENT, decode)
         # Application code accesses the database under its own service identity, even while handling
         # a user's request. Admin operations retain their caller's identity.
-        acting = acting_as(None) if actor.get() is None else nullcontext()
-        known_by = self._clock.now() + DISCOVERY_TIMEOUT
+        identity = acting_as(None) if actor.get() is None else nullcontext()
+        discovery_deadline = self._clock.now() + DISCOVERY_TIMEOUT
+        # `call_on` takes its arguments by position. The last three are `key`, `only` and `streams`.
         call = (self._routing.call_on, endpoint, arguments, timeout, None, None, None)
         needs_loop = self._routing.has_middleware
         try:
-            with acting:
+            with identity:
                 while True:
                     try:
                         result: T = await self._kernel.paths.run(*call, needs_loop=needs_loop)
-                        break
+                        return result
                     except NoMemberError as error:
-                        if error.reason != "unknown_service" or self._clock.now() >= known_by:
+                        # Gossip about a database that has just been served may be on its way.
+                        is_unknown = error.reason == "unknown_service"
+                        if not is_unknown or self._clock.now() >= discovery_deadline:
                             raise
                     await in_node(self._pause())
         except NoMemberError as error:
-            known = ", ".join(sorted({each.database for each in self.all()})) or "none"
+            names = ", ".join(sorted({served.database for served in self.all()})) or "none"
             raise NoMemberError(
-                f"no node serves the database {database!r} (known databases: {known}); call "
+                f"no node serves the database {database!r} (known databases: {names}); call "
                 f"node.db.serve({database!r}, URL), or start a node with `microos-node --db "
                 f"{database}=URL`",
                 reason=error.reason,
@@ -189,12 +193,12 @@ class Databases(Handle):
         except UncertainError as error:
             if not endpoint.idempotent:
                 raise
+            # A read has no effect, so its outcome is never in doubt.
             raise UnavailableError(
                 f"database {database!r}: the {function} request got no response; check the "
                 "database and the nodes that serve it, or allow more time",
                 reason="deadline" if error.reason == "deadline" else "connection_lost",
             ) from error
-        return result
 
     async def _pause(self) -> None:
         await self._clock.sleep_until(self._clock.now() + DISCOVERY_TIMEOUT / 20)
@@ -236,19 +240,14 @@ class Databases(Handle):
         require_count("threads", threads)
         if not threads:
             raise ValueError(f"database {name!r}: threads must be at least 1, got 0")
-        if not re.fullmatch(r"[A-Za-z0-9_-]{1,60}", name):
-            raise ValueError(
-                f"invalid database name {name!r}: must be 1 to 60 characters long and contain "
-                "only letters, digits, hyphens and underscores"
-            )
-        if name == "microos":
-            raise ValueError("the database name 'microos' is reserved; choose another name")
+        _check_name(name)
         if name in self._served:
             raise ValueError(
                 f"this node already serves the database {name!r}; use a different name"
             )
         self._kernel.members.require_allowed(f"db.{name}")
-        self._served[name] = None
+        # Reserve the name before the first checkpoint, so that a concurrent call is rejected.
+        self._served.add(name)
         served = ServedDatabase(
             self._kernel,
             self._discovery,
@@ -262,11 +261,11 @@ class Databases(Handle):
         try:
             await served.start()
         except (MicroosError, ValueError, ImportError):
-            del self._served[name]
+            self._served.remove(name)
             await served.close()
             raise
         except BaseException:
-            del self._served[name]
+            self._served.remove(name)
             # A thread may still be connecting, and a cancelled caller shouldn't wait for it.
             self._kernel.tasks.spawn(served.discard)
             raise
@@ -310,7 +309,7 @@ class Databases(Handle):
         except BaseException:
             kernel.tasks.spawn(store.close)
             raise
-        if store.name in self._outboxes:
+        if store.name in self._outboxes:  # An earlier call has already started this table's relay.
             kernel.tasks.spawn(store.close)
         else:
             self._outboxes[store.name] = Outbox(self._events, table, kernel.runtime.entropy)
@@ -322,12 +321,15 @@ class Databases(Handle):
     @any_thread
     def all(self) -> tuple[ServedBy, ...]:
         """Return the served databases, with one entry per serving node. This does no I/O."""
-        return tuple(
-            ServedBy(service.removeprefix("db."), i.labels.get("kind", ""), i.name, i.health)
-            for service in self._discovery.services()
-            if service.startswith("db.")
-            for i in self._discovery.instances(service)
-        )
+        served = []
+        for service in self._discovery.services():
+            if not service.startswith("db."):
+                continue
+            database = service.removeprefix("db.")
+            for instance in self._discovery.instances(service):
+                kind = instance.labels.get("kind", "")
+                served.append(ServedBy(database, kind, instance.name, instance.health))
+        return tuple(served)
 
     async def tables(
         self, database: str, *, timeout: float | None = None
@@ -368,12 +370,22 @@ class Databases(Handle):
                 f"database {name!r} is still served by node {nodes[0]!r}; stop that node first"
             )
 
-        def change(known: Assignments) -> Assignments:
-            if name not in known:
-                names = ", ".join(known) or "none"
+        def unassign(current: Assignments) -> Assignments:
+            if name not in current:
+                names = ", ".join(current) or "none"
                 raise RejectedError(
                     f"database {name!r} is not registered (known databases: {names})"
                 )
-            return {other: found for other, found in known.items() if other != name}
+            return {other: assignment for other, assignment in current.items() if other != name}
 
-        await assignments(self._config).update(change, timeout=timeout)
+        await assignments(self._config).update(unassign, timeout=timeout)
+
+
+def _check_name(name: str) -> None:
+    if not re.fullmatch(r"[A-Za-z0-9_-]{1,60}", name):
+        raise ValueError(
+            f"invalid database name {name!r}: must be 1 to 60 characters long and contain "
+            "only letters, digits, hyphens and underscores"
+        )
+    if name == "microos":
+        raise ValueError("the database name 'microos' is reserved; choose another name")

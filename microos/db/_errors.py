@@ -45,8 +45,10 @@ def translate(
             f"{where}: {problem}; check the user, the password, the database name and the TLS "
             f"options in {argument}"
         )
+        if is_check:
+            return RejectedError(text)
         # A request may yet succeed on another node, or after the password has been updated.
-        return RejectedError(text) if is_check else UnavailableError(text, reason="connection_lost")
+        return UnavailableError(text, reason="connection_lost")
     if issubclass(kind, RejectedError):
         return kind(f"{where}: {problem}")
     return connection_error(where, problem)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from datetime import UTC, date, datetime
-from math import copysign, isinf
+from math import copysign, isinf, isnan
 from typing import Annotated, Any
 from uuid import UUID
 
@@ -42,10 +42,11 @@ class IndexedFields:
         self._where = f"table {table!r}"
         # Use generated attribute names, so that any field name is valid.
         attributes = {f"field_{i}": name for i, name in enumerate(kinds)}
-        members = [
-            (attribute, Any if kinds[name] == "text" else TYPES[kinds[name]] | None, None)
-            for attribute, name in attributes.items()
-        ]
+        members = []
+        for attribute, name in attributes.items():
+            # `values` checks text fields itself, because they may also hold UUIDs and dates.
+            annotation = Any if kinds[name] == "text" else TYPES[kinds[name]] | None
+            members.append((attribute, annotation, None))
         self._codec = Codec[Any](msgspec.defstruct("FieldKinds", members, rename=attributes))
 
     def kind(self, field: str) -> FieldKind:
@@ -72,28 +73,34 @@ class IndexedFields:
         if not self.kinds:
             return {}
         try:
-            found = msgspec.structs.astuple(self._codec.decode(data.encode(), "json"))
+            decoded = msgspec.structs.astuple(self._codec.decode(data.encode(), "json"))
         except InvalidValueError as error:
             raise RejectedError(
                 f"{self._where}: the record doesn't match the table's schema: {error}"
             ) from error
         values: dict[str, FieldValue] = {}
-        for field, value in zip(self.kinds, found, strict=True):
-            if self.kinds[field] == "text" and not isinstance(value, str | None):
-                # Within a union, UUIDs and dates are encoded with a type tag, so they don't decode
-                # as strings.
-                if not isinstance(value, UUID | date):
-                    raise RejectedError(
-                        f"{self._where}: the record doesn't match the table's schema: "
-                        f"Expected `str`, got `{type(value).__name__}` - at `$.{field}`"
-                    )
-                value = str(value)
-            if value is not None and value == value:  # No condition can match NaN.
-                value = self._normalize(field, value)
-                values[field] = (
-                    value[: limits.DB_STRING_LENGTH] if isinstance(value, str) else value
-                )
+        for field, value in zip(self.kinds, decoded, strict=True):
+            if value is None:
+                continue
+            if self.kinds[field] == "text" and not isinstance(value, str):
+                value = self._as_text(field, value)
+            if isinstance(value, float) and isnan(value):
+                continue  # No condition can match NaN.
+            value = self._normalize(field, value)
+            if isinstance(value, str):
+                value = value[: limits.DB_STRING_LENGTH]
+            values[field] = value
         return values
+
+    def _as_text(self, field: str, value: object) -> str:
+        # Within a union, UUIDs and dates are encoded with a type tag, so they don't decode as
+        # strings.
+        if not isinstance(value, UUID | date):
+            raise RejectedError(
+                f"{self._where}: the record doesn't match the table's schema: "
+                f"Expected `str`, got `{type(value).__name__}` - at `$.{field}`"
+            )
+        return str(value)
 
     def conditions(self, where: Mapping[str, Any]) -> tuple[FieldCondition, ...] | None:
         """Parse search conditions for the backend, or return None if they can never match.
@@ -105,57 +112,68 @@ class IndexedFields:
         Raises:
             RejectedError: If a field isn't indexed, or a value has the wrong type for its field.
         """
-        found: list[FieldCondition] = []
+        conditions: list[FieldCondition] = []
         for name, value in where.items():
-            field, operator = name, "eq"
-            if name not in self.kinds and "__" in name:
-                field, _, operator = name.rpartition("__")
+            field, operator = self._split_name(name)
             kind = self.kind(field)
             if operator == "eq" and value is None:
-                found.append(FieldCondition(field, "eq", None))
+                conditions.append(FieldCondition(field, "eq", None))
             elif operator in ("eq", *COMPARISONS):
-                found.append(FieldCondition(field, operator, self._search_value(field, value)))
+                conditions.append(FieldCondition(field, operator, self._search_value(field, value)))
             elif operator == "in" and isinstance(value, list):
-                if len(value) > limits.DB_PAGE_MAX:
-                    raise LimitError(
-                        f"{self._where}: too many values for {name} ({len(value)}, maximum "
-                        f"{limits.DB_PAGE_MAX}); split the search into smaller batches"
-                    )
                 if not value:
                     return None
-                found.append(
-                    FieldCondition(field, "in", [self._search_value(field, v) for v in value])
-                )
+                conditions.append(self._one_of(field, value))
             elif operator == "prefix" and kind == "text":
-                prefix = self._search_value(field, value)
-                found.append(FieldCondition(field, "gte", prefix))
-                end = _prefix_upper_bound(prefix)
-                if end:
-                    found.append(FieldCondition(field, "lt", end))
+                conditions += self._prefix_range(field, value)
             else:
                 raise RejectedError(
                     f"{self._where}: {name} is not a valid condition; use {field} or "
                     f"{field}__OPERATOR, where OPERATOR is one of {', '.join(COMPARISONS)}, in "
                     "(requires a list) or prefix (string fields only)"
                 )
-        return tuple(found)
+        return tuple(conditions)
+
+    def _split_name(self, name: str) -> tuple[str, str]:
+        """Return a condition's field and operator. The field's own name may contain `__`."""
+        if name in self.kinds or "__" not in name:
+            return name, "eq"
+        field, _, operator = name.rpartition("__")
+        return field, operator
+
+    def _one_of(self, field: str, values: list[Any]) -> FieldCondition:
+        if len(values) > limits.DB_PAGE_MAX:
+            raise LimitError(
+                f"{self._where}: too many values for {field}__in ({len(values)}, maximum "
+                f"{limits.DB_PAGE_MAX}); split the search into smaller batches"
+            )
+        return FieldCondition(field, "in", [self._search_value(field, value) for value in values])
+
+    def _prefix_range(self, field: str, value: Any) -> list[FieldCondition]:
+        """Express a prefix as a range of strings, so that backends need no operator for it."""
+        prefix = self._search_value(field, value)
+        bounds = [FieldCondition(field, "gte", prefix)]
+        if end := _prefix_upper_bound(prefix):
+            bounds.append(FieldCondition(field, "lt", end))
+        return bounds
 
     def _search_value(self, field: str, value: Any) -> Any:
         """Validate and normalize a value that a search compares against."""
         kind = self.kinds[field]
         try:
-            found = self._normalize(field, msgspec.convert(value, TYPES[kind]))
+            normalized = self._normalize(field, msgspec.convert(value, TYPES[kind]))
         except msgspec.ValidationError:
             raise RejectedError(
                 f"{self._where}: cannot compare {kind} field {field!r} with a value of type "
                 f"{type(value).__name__}"
             ) from None
-        if isinstance(found, str) and len(found) >= limits.DB_STRING_LENGTH:
+        # A string of the maximum length could match one that was truncated to that length.
+        if isinstance(normalized, str) and len(normalized) >= limits.DB_STRING_LENGTH:
             raise LimitError(
                 f"{self._where}: only the first {limits.DB_STRING_LENGTH} characters of {field!r} "
                 f"are indexed; use {field}__prefix with a shorter string"
             )
-        return found
+        return normalized
 
     def _normalize(self, field: str, value: Any) -> Any:
         """Normalize a value for the backend. Naive datetimes are assumed to be in UTC."""

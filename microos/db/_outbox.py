@@ -75,41 +75,57 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
         MicroosError: If the database or the event log is unavailable, or a topic is rejected for
             too long. The node logs the error and restarts the relay.
     """
-
-    async def publish(rows: Sequence[OutboxRow]) -> None:
-        records = [replace(decode_record(row.record), id=row.id) for row in rows]
-        await writer.append(records[0].topic, records, TIMEOUT, is_republished=True)
-
-    rejected: dict[str, MicroosError] = {}
-    retry_at, report_at = clock.now(), clock.now() + REPORT_INTERVAL
+    rejected: dict[str, MicroosError] = {}  # The topics to skip until `retry_at`, and the reasons.
+    retry_at = clock.now()
+    report_at = clock.now() + REPORT_INTERVAL
     while True:
         if clock.now() >= retry_at:
             if rejected and clock.now() > report_at:
                 raise next(iter(rejected.values()))
-            rejected, retry_at = {}, clock.now() + SLOW_POLL_INTERVAL
-        rows = await store.oldest(tuple(rejected))
+            rejected.clear()
+            retry_at = clock.now() + SLOW_POLL_INTERVAL
+
+        rows = await store.oldest(skipped=tuple(rejected))
         if not rows:
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
             continue
         try:
-            await publish(rows)
+            await _publish(writer, rows)
         except (RejectedError, RemoteProtocolError, UncertainError):
-            # Find the culprit, and publish the other topics' events.
-            for row in rows:
-                if row.topic not in rejected:
-                    try:
-                        await publish([row])
-                    except (RejectedError, RemoteProtocolError) as error:
-                        rejected[row.topic] = RejectedError(
-                            f"the outbox row with the ID {row.id!r} is holding up its topic; "
-                            f"resolve this error, or delete the row: {error}"
-                        )
-                    else:
-                        await store.remove([row])
+            await _relay_one_by_one(store, writer, rows, rejected)
+            continue
+        # Delete the rows only now, so that a crash repeats their events rather than losing them.
+        await store.remove(rows)
+        if len(rows) < limits.DB_PAGE_MAX:
+            # Let rows accumulate, because a page costs nearly the same however full it is.
+            await clock.sleep_until(clock.now() + POLL_INTERVAL / 2)
+
+
+async def _relay_one_by_one(
+    store: OutboxStore,
+    writer: EventWriter,
+    rows: Sequence[OutboxRow],
+    rejected: dict[str, MicroosError],
+) -> None:
+    """Find the topics that made a batch fail, add them to `rejected`, and relay the other rows."""
+    for row in rows:
+        if row.topic in rejected:
+            continue  # This event must not overtake the one that was rejected.
+        try:
+            await _publish(writer, [row])
+        except (RejectedError, RemoteProtocolError) as error:
+            rejected[row.topic] = RejectedError(
+                f"the outbox row with the ID {row.id!r} is holding up its topic; "
+                f"resolve this error, or delete the row: {error}"
+            )
         else:
-            await store.remove(rows)
-            if len(rows) < limits.DB_PAGE_MAX:  # A page costs nearly the same however full it is.
-                await clock.sleep_until(clock.now() + POLL_INTERVAL / 2)
+            await store.remove([row])
+
+
+async def _publish(writer: EventWriter, rows: Sequence[OutboxRow]) -> None:
+    # An event takes the ID of its row, so it has the same ID however often it is published.
+    records = [replace(decode_record(row.record), id=row.id) for row in rows]
+    await writer.append(records[0].topic, records, TIMEOUT, is_republished=True)
 
 
 # The outbox of a served database.
@@ -122,14 +138,14 @@ class _StoredEvent(msgspec.Struct, frozen=True):
 
 def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterator[RowWrite]:
     """Yield the outbox writes to commit together with a record."""
-    writer = u64(f"{table}/{row.id}".encode())
+    record_hash = u64(f"{table}/{row.id}".encode())
     for number, event in enumerate(events):
         # Row IDs sort in version order and double as event IDs, so they must never be reused.
-        id = f"{row.version:016x}-{writer:016x}-{number}"
+        id = f"{row.version:016x}-{record_hash:016x}-{number}"
         topic = event.topic[: limits.DB_STRING_LENGTH]
         data = msgspec.json.encode(_StoredEvent(topic, encode(event))).decode()
         stored = StoredRow(id, row.version, row.version, NEVER, data)
-        yield RowWrite(SCHEMA.name, stored, {"topic": topic}, 0)
+        yield RowWrite(SCHEMA.name, stored, {"topic": topic}, version=0)
 
 
 class ServedOutbox:
@@ -156,13 +172,13 @@ class ServedOutbox:
     async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
         """See `OutboxStore`."""
         conditions = tuple(FieldCondition("topic", "ne", topic) for topic in skipped)
-        query = RowQuery(0, conditions, limit=limits.DB_PAGE_MAX)
+        query = RowQuery(now=0, conditions=conditions, limit=limits.DB_PAGE_MAX)
         rows = await self._use(lambda database: database.select(SCHEMA, query))
-        return [
-            OutboxRow(row.id, stored.topic, stored.record)
-            for row in rows
-            for stored in [msgspec.json.decode(row.data, type=_StoredEvent)]
-        ]
+        oldest = []
+        for row in rows:
+            event = msgspec.json.decode(row.data, type=_StoredEvent)
+            oldest.append(OutboxRow(row.id, event.topic, event.record))
+        return oldest
 
     async def remove(self, rows: Sequence[OutboxRow]) -> None:
         """See `OutboxStore`."""

@@ -132,13 +132,13 @@ class ApplicationOutbox:
 
     def _check_access(self) -> None:
         """Run a query and a deletion that match no rows."""
-        self._select((), 0)
-        self._delete([OutboxRow("", "", b"")])
+        self._select(skipped=(), limit=0)
+        self._delete([OutboxRow(id="", topic="", record=b"")])
 
     def ping(self) -> None:
         """See `EngineMonitor.add`."""
         self._call(self._connections.require_primary, is_check=True)
-        self._call(partial(self._select, (), 0), is_check=True)
+        self._call(partial(self._select, skipped=(), limit=0), is_check=True)
 
     async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
         """See `OutboxStore`."""
@@ -163,13 +163,14 @@ class ApplicationOutbox:
 
     def _delete(self, rows: Sequence[OutboxRow]) -> None:
         # SQLite reuses the positions of deleted rows, so a deposed relay must also match the IDs.
-        positions, ids = [row.position for row in rows], [row.id for row in rows]
+        positions = [row.position for row in rows]
+        ids = [row.id for row in rows]
         with self._connections.transaction() as connection:
             name = connection.dialect.identifier_preparer.format_table(self._table)
-            # MySQL prefers to scan a small table, and would then wait for uncommitted rows.
-            hint = (
-                f"USING {name} FORCE INDEX (PRIMARY)" if self._connections.kind == "mysql" else ""
-            )
+            hint = ""
+            if self._connections.kind == "mysql":
+                # MySQL prefers to scan a small table, and would then wait for uncommitted rows.
+                hint = f"USING {name} FORCE INDEX (PRIMARY)"
             statement = sa.text(
                 f"DELETE FROM {name} {hint} WHERE position IN :positions AND id IN :ids"
             )

@@ -126,14 +126,18 @@ class SearchEngineBackend:
             return UnavailableError
         if status in (400, 406, 413) or (status, name) == (403, "security_exception"):
             return RejectedError
+        if status in (401, 403):
+            return UnauthorizedError
         # The rest includes 429, and the 404 of a proxy that has no server to forward to.
-        return UnauthorizedError if status in (401, 403) else UnavailableError
+        return UnavailableError
 
     def identify(self, proposed: str) -> str:
         """See `DatabaseBackend`."""
         index = f"{self._prefix}_database"
         self._create(index, {})
-        (outcome,) = self._bulk([[{"create": {"_index": index, "_id": "id"}}, {"id": proposed}]])
+        # A conflict means that the database already has an ID, so read it back in either case.
+        create: Action = [{"create": {"_index": index, "_id": "id"}}, {"id": proposed}]
+        (outcome,) = self._bulk([create])
         if isinstance(outcome, Exception):
             raise outcome
         return str(self._client.get(index=index, id="id")["_source"]["id"])
@@ -162,20 +166,21 @@ class SearchEngineBackend:
 
     def tables(self) -> Mapping[str, FieldKinds]:
         """See `DatabaseBackend`."""
-        found: dict[str, dict[str, FieldKind]] = {}
         # A closed index would otherwise look like a table that doesn't exist.
         indexes = self._client.indices.get_mapping(
             index=f"{self._prefix}*", expand_wildcards="open,closed"
         )
+        tables: dict[str, dict[str, FieldKind]] = {}
         for index in indexes.values():
             mappings = index["mappings"]
-            if "_meta" in mappings:
-                found[mappings["_meta"]["table"]] = {
-                    name: next(kind for kind, type in TYPES.items() if type == field)
-                    for name, field in mappings["properties"].items()
-                    if not name.startswith("_")
-                }
-        return found
+            if "_meta" not in mappings:  # It isn't a table, but the index with the ID, for example.
+                continue
+            tables[mappings["_meta"]["table"]] = {
+                name: _kind_of(mapping)
+                for name, mapping in mappings["properties"].items()
+                if not name.startswith("_")
+            }
+        return tables
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
         """See `DatabaseBackend`."""
@@ -195,14 +200,17 @@ class SearchEngineBackend:
     def read_many(self, table: str, ids: Sequence[str]) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
         body = {"ids": [_hash(id) for id in ids]}
-        rows, guards = [], {}
         documents = self._client.mget(index=self._index(table), body=body)["docs"]
+        rows = []
+        guards = {}
         for document in documents:
             if document.get("found"):
-                rows.append(row := _row(document))
+                row = _row(document)
+                rows.append(row)
                 guards[row.id, row.version] = _guard(document)
             elif "error" in document and document["error"]["type"] != "index_not_found_exception":
                 raise _SearchEngineError(503, document["error"])
+        # A write usually follows, and would otherwise have to read the row again for its guard.
         vars(self._last_read)[table] = guards
         return rows
 
@@ -215,32 +223,34 @@ class SearchEngineBackend:
 
     def write_each(self, writes: Sequence[RowWrite]) -> Sequence[bool | Exception]:
         """See `DatabaseBackend`."""
-        token = os.urandom(8).hex()
-        actions: list[Action | None] = []
-        for write in writes:
-            row = write.row
-            values = (row.id, row.version, row.created, row.expires, row.data)
-            document = dict(zip(ROW, values, strict=True))
-            document |= {name: index_value(value) for name, value in write.fields.items()}
-            document["_token"] = token
-            target = {
-                "_index": self._index(write.table),
-                "_id": _hash(row.id),
-                "require_alias": True,
-            }
-            if not write.version:
-                actions.append([{"create": target}, document])
-            else:
-                guard = self._version_guard(write.table, row.id, write.version)
-                actions.append([{"index": target | guard}, document] if guard else None)
-        outcomes = iter(self._bulk([action for action in actions if action]))
+        token = os.urandom(8).hex()  # `_is_own_write` recognizes this request's documents by it.
+        actions = [self._action_for(write, token) for write in writes]
+        outcomes = iter(self._bulk([action for action in actions if action is not None]))
         results: list[bool | Exception] = []
         for write, action in zip(writes, actions, strict=True):
             if action is None:
                 results.append(False)
-            else:
-                results.append(next(outcomes) or self._is_own_write(write, token))
+                continue
+            outcome = next(outcomes)
+            if outcome is False:
+                outcome = self._is_own_write(write, token)
+            results.append(outcome)
         return results
+
+    def _action_for(self, write: RowWrite, token: str) -> Action | None:
+        """Return the bulk action for a write, or None if the row already has the wrong version."""
+        row = write.row
+        values = (row.id, row.version, row.created, row.expires, row.data)
+        document = dict(zip(ROW, values, strict=True))
+        document |= {name: index_value(value) for name, value in write.fields.items()}
+        document["_token"] = token
+        target = {"_index": self._index(write.table), "_id": _hash(row.id), "require_alias": True}
+        if not write.version:
+            return [{"create": target}, document]
+        guard = self._version_guard(write.table, row.id, write.version)
+        if guard is None:
+            return None
+        return [{"index": target | guard}, document]
 
     def _is_own_write(self, write: RowWrite, token: str) -> bool | Exception:
         """Return whether a write that the engine reported as a conflict has in fact been applied.
@@ -259,16 +269,20 @@ class SearchEngineBackend:
         return bool(document.get("_source", {}).get("_token") == token)
 
     def _bulk(self, actions: Sequence[Action]) -> list[bool | Exception]:
-        """Run actions, and return True for each one that is applied and False for a conflict."""
+        """Run actions, and return for each True if applied, False for a conflict, or its error."""
         if not actions:
             return []
         response = self._client.bulk(body=[line for action in actions for line in action])
-        return [
-            "error" not in result
-            or (result["status"] != 409 and _SearchEngineError(result["status"], result["error"]))
-            for item in response["items"]
-            for result in item.values()
-        ]
+        outcomes: list[bool | Exception] = []
+        for item in response["items"]:
+            (result,) = item.values()  # The only key is the name of the action.
+            if "error" not in result:
+                outcomes.append(True)
+            elif result["status"] == 409:
+                outcomes.append(False)
+            else:
+                outcomes.append(_SearchEngineError(result["status"], result["error"]))
+        return outcomes
 
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
@@ -292,27 +306,30 @@ class SearchEngineBackend:
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
-        keys = [query.order, "_key"] if query.order else ["_key"]
-        selected = _query_dsl(query)
+        dsl = _query_dsl(query)
+        sort_keys = ["_key"]
         if query.order:
-            selected["bool"]["filter"].append({"exists": {"field": query.order}})
+            sort_keys = [query.order, "_key"]
+            dsl["bool"]["filter"].append({"exists": {"field": query.order}})
+        direction = "desc" if query.reverse else "asc"
         body = {
-            "query": selected,
-            "sort": [{key: "desc" if query.reverse else "asc"} for key in keys],
+            "query": dsl,
+            "sort": [{key: direction} for key in sort_keys],
             "size": query.limit,
             "track_total_hits": False,
         }
         if query.after is not None:
-            body["search_after"] = [index_value(value) for value in query.after][-len(keys) :]
+            last_value, last_id = query.after
+            body["search_after"] = [index_value(last_value), last_id] if query.order else [last_id]
         return [_row(hit) for hit in self._search(table, body)["hits"]]
 
     def _search(self, table: str, body: Mapping[str, Any]) -> Any:
         index = self._index(table)
         self._client.indices.refresh(index=index)
-        found = self._client.search(
+        response = self._client.search(
             index=index, allow_partial_search_results=False, **self._body(body)
         )
-        return found["hits"]
+        return response["hits"]
 
     def count(self, table: str, query: RowQuery) -> int:
         """See `DatabaseBackend`."""
@@ -329,6 +346,7 @@ class SearchEngineBackend:
             "seq_no_primary_term": True,
         }
         hits = self._search(table, body)["hits"]
+        # The guard spares a row that has been rewritten since the search.
         deletes = [
             [{"delete": {"_index": hit["_index"], "_id": hit["_id"], **_guard(hit)}}]
             for hit in hits
@@ -364,6 +382,10 @@ def _guard(document: Any) -> dict[str, Any]:
     return {"if_seq_no": document["_seq_no"], "if_primary_term": document["_primary_term"]}
 
 
+def _kind_of(mapping: Mapping[str, Any]) -> FieldKind:
+    return next(kind for kind in TYPES if TYPES[kind] == mapping)
+
+
 def _hash(id: str) -> str:
     return sha256(id.encode()).hexdigest()
 
@@ -377,7 +399,8 @@ def _query_dsl(query: RowQuery) -> dict[str, Any]:
     required: list[Any] = [{"range": {"_expires": {"gt": query.now}}}]
     excluded = []
     for condition in query.conditions:
-        field, value = condition.field, condition.value
+        field = condition.field
+        value = condition.value
         if condition.operator == "in":
             required.append({"terms": {field: list(map(index_value, value))}})
         elif value is None:

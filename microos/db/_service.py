@@ -167,6 +167,7 @@ class ServedDatabase:
         writes: bool = False,
         item: object = None,
     ) -> R:
+        """Like `use`, but with any database and pool. This translates the driver's exceptions."""
         try:
             if not database.backend.blocks:
                 return function(database)
@@ -195,9 +196,9 @@ class ServedDatabase:
         Raises:
             MicroosError: If the database is currently unusable.
         """
-        before = self._id
+        previous_id = self._id
         database = await self.connect()
-        if self._id != before:
+        if self._id != previous_id:
             self.announce()
         await self._run(database, Database.purge, self._checks)
 
@@ -215,22 +216,28 @@ class ServedDatabase:
         while True:
             try:
                 await self.connect()
+                return
             except ConflictError as error:
                 # If the database has been replaced since this node last served it, keep running so
                 # that the operator can run `microos db deregister`.
-                if error.reason != "version":
-                    raise
+                if error.reason == "version":
+                    return
+                raise
             except RejectedError:
                 raise
             except MicroosError:
-                is_unreachable = self._database is not None and not self._has_responded
-                is_known = self.name in self._assignments.current
-                if is_unreachable and not is_known and self._kernel.local.recovered_log is None:
-                    if clock.now() >= deadline:
-                        raise
-                    await clock.sleep_until(clock.now() + STARTUP_RETRY_DELAY)
-                    continue
-            return
+                if not self._must_respond_at_startup():
+                    return
+                if clock.now() >= deadline:
+                    raise
+                await clock.sleep_until(clock.now() + STARTUP_RETRY_DELAY)
+
+    def _must_respond_at_startup(self) -> bool:
+        """Return whether a failure to connect should keep this node from starting."""
+        is_unreachable = self._database is not None and not self._has_responded
+        is_registered = self.name in self._assignments.current
+        is_restarted_member = self._kernel.local.recovered_log is not None
+        return is_unreachable and not is_registered and not is_restarted_member
 
     async def connect(self) -> Database:
         """Connect to the database, and verify that its ID matches the one registered for this name.
@@ -246,16 +253,24 @@ class ServedDatabase:
             self._has_responded = True
             await self._claim(id, is_persistent=database.backend.blocks)
         except MicroosError as error:
-            if self._unusable is not None or isinstance(error, ConflictError):
+            # Once the database has been verified, only a different ID blocks access to it. After an
+            # outage, requests then succeed again without waiting for the next health check.
+            is_verified = self._unusable is None
+            if not is_verified or isinstance(error, ConflictError):
                 self._unusable = error
             raise
-        self._id, self._unusable = id, None
+        self._id = id
+        self._unusable = None
         return database
 
     def _identify(self, proposed: str, database: Database) -> str:
         """Return the database's ID, and synchronize with its clock."""
-        id, time = database.backend.identify(proposed), database.backend.time()
-        self._timer_origin = None if time is None else time - self._kernel.runtime.clock.timer()
+        id = database.backend.identify(proposed)
+        server_time = database.backend.time()
+        if server_time is None:
+            self._timer_origin = None
+        else:
+            self._timer_origin = server_time - self._kernel.runtime.clock.timer()
         return id
 
     def _time(self) -> float:
@@ -286,21 +301,42 @@ class ServedDatabase:
         A failed leader task backs off for up to a minute, which would delay event publishing after
         the database recovers. The outage is already reported by the health check.
         """
-        clock, outbox = self._kernel.runtime.clock, ServedOutbox(self.use)
+        clock = self._kernel.runtime.clock
+        outbox = ServedOutbox(self.use)
         while True:
             try:
                 await outbox.wait_until_created(self.is_outbox_announced, clock)
                 await relay(outbox, writer, clock)
             except UnavailableError as error:
-                if error.reason != "connection_lost" or any(
-                    each.node != self._kernel.node_id and each.health != "critical"
-                    for each in self._discovery.instances(self.service)
-                ):
+                if error.reason != "connection_lost" or self._is_healthy_elsewhere():
                     raise
             await clock.sleep_until(clock.now() + OUTBOX_INTERVAL)
 
+    def _is_healthy_elsewhere(self) -> bool:
+        return any(
+            instance.node != self._kernel.node_id and instance.health != "critical"
+            for instance in self._discovery.instances(self.service)
+        )
+
     async def _open(self) -> Database:
         """Return the database, reopening it if a secret in its URL has changed."""
+        url, config_values = await self._resolve_url()
+        previous = self._database
+        if previous is not None and url == self._url:
+            return previous
+
+        # Importing a driver can take seconds, so keep it off the event loop. The additional
+        # connection is for the health check.
+        backend = await self._kernel.runtime.work(partial(open_backend, url, self._threads + 1))
+        self._url = url
+        self._config_values = config_values
+        self._database = Database(self.name, backend, self._time)
+        if previous is not None:
+            await self._run(previous, _close_backend, self._checks)
+        return self._database
+
+    async def _resolve_url(self) -> tuple[str, list[str]]:
+        """Return the URL with its placeholders filled in, and the config values that fill them."""
         paths = re.findall(PLACEHOLDER, self._template)
         if any(self._config.get(path) is None for path in paths):
             # This node's copy of the configuration may be stale.
@@ -313,18 +349,10 @@ class ServedDatabase:
                 f"not set; pipe it into `microos config set {path} - --text --secret`",
                 reason="storage",
             )
-        url, before = self._template, self._database
+        url = self._template
         for path, value in zip(paths, values, strict=True):
             url = url.replace(f"{{{path}}}", quote(str(value), safe=""))
-        if before is None or url != self._url:
-            # Importing a driver can take seconds, so keep it off the event loop.
-            backend = await self._kernel.runtime.work(partial(open_backend, url, self._threads + 1))
-            self._url, self._config_values = url, [str(value) for value in values]
-            self._database = Database(self.name, backend, self._time)
-            if before is not None:
-                await self._run(before, lambda old: old.backend.close(), self._checks)
-        assert self._database is not None
-        return self._database
+        return url, [str(value) for value in values]
 
     async def _claim(self, id: str, *, is_persistent: bool) -> None:
         """Register this database ID under the name, unless another database already uses the name.
@@ -333,39 +361,47 @@ class ServedDatabase:
             is_persistent: Whether the database outlives this process. If so, a different ID after a
                 restart means that the database file was lost or the server was replaced.
         """
-        known = self._assignments.current.get(self.name)
-        if known is not None and known.id == id:
+        cached = self._assignments.current.get(self.name)
+        if cached is not None and cached.id == id:
             return
 
-        def change(known: Assignments) -> Assignments:
-            found = known.get(self.name)
-            if found is not None and found.id == id:
-                return known  # Another node has already made the same assignment.
-            if found is not None:
-                others = [
-                    instance.name
-                    for instance in self._discovery.instances(self.service)
-                    if instance.labels.get("id") == found.id and instance.name != self._node
-                ]
-                node = (others or [found.node])[0]
-                if is_persistent or node != self._node:
-                    than = "before" if node == self._node else f"the one on node {node!r}"
-                    raise ConflictError(
-                        f"node {self._node!r} cannot serve the database {self.name!r}: the URL "
-                        f"points to a different database than {than}; use that database's URL "
-                        "or another name. If the other database is permanently lost, run `microos "
-                        f"db deregister {self.name}`",
-                        reason="version" if node == self._node else "exists",
-                    )
-            return {**known, self.name: DatabaseAssignment(id, self._node)}
+        def assign(current: Assignments) -> Assignments:
+            existing = current.get(self.name)
+            if existing is not None:
+                if existing.id == id:
+                    return current  # Another node has already made the same assignment.
+                self._require_replaceable(existing, is_persistent=is_persistent)
+            return {**current, self.name: DatabaseAssignment(id, self._node)}
 
         try:
-            await update_unchecked(self._assignments, change, CLAIM_TIMEOUT)
+            await update_unchecked(self._assignments, assign, CLAIM_TIMEOUT)
         except UnauthorizedError as error:
             raise UnauthorizedError(
                 f"node {self._node!r} is not authorized to register the database {self.name!r}; "
                 "give its account (auth.client_id) the scope 'microos:db:write' for its first start"
             ) from error
+
+    def _require_replaceable(self, existing: DatabaseAssignment, *, is_persistent: bool) -> None:
+        """Raise `ConflictError` unless this node may take the name over from another database.
+
+        It may only replace its own in-memory database, which gets a new ID with every restart.
+        """
+        serving = [
+            instance.name
+            for instance in self._discovery.instances(self.service)
+            if instance.labels.get("id") == existing.id and instance.name != self._node
+        ]
+        owner = serving[0] if serving else existing.node
+        is_own = owner == self._node
+        if is_own and not is_persistent:
+            return
+        other = "before" if is_own else f"the one on node {owner!r}"
+        raise ConflictError(
+            f"node {self._node!r} cannot serve the database {self.name!r}: the URL points to a "
+            f"different database than {other}; use that database's URL or another name. If the "
+            f"other database is permanently lost, run `microos db deregister {self.name}`",
+            reason="version" if is_own else "exists",
+        )
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         """Return the request queue's statistics for `node.statistics()`."""
@@ -374,12 +410,16 @@ class ServedDatabase:
     async def close(self) -> None:
         """Close the database connections."""
         if self._database is not None:
-            await self._run(self._database, lambda old: old.backend.close(), self._checks)
+            await self._run(self._database, _close_backend, self._checks)
 
     async def discard(self) -> None:
         """Close the connections of a database that was never served, ignoring driver errors."""
         with suppress(MicroosError):
             await self.close()
+
+
+def _close_backend(database: Database) -> None:
+    database.backend.close()
 
 
 class DatabaseService(Service):
@@ -395,26 +435,48 @@ def _is_internal(table: str) -> bool:
     return table.lower().startswith("microos_")
 
 
-def build_database_service(served: ServedDatabase, writer: EventWriter) -> Service:
-    """Build the RPC service that table handles send their requests to.
+class _TableGuard:
+    """Authorizes the current caller's requests to the tables of a database."""
 
-    Args:
-        writer: Publishes the events that the service's leader task relays from the outbox
-            (`db/_outbox.py`).
-    """
-    # The endpoints are marked `internal` because their schemas would bloat the node's member
-    # record, and `public` because access is authorized per table rather than per endpoint.
-    service = DatabaseService(served.service)
+    def __init__(self, served: ServedDatabase) -> None:
+        self._served = served
+        self._access = served.access
 
-    access = served.access
+    async def query(
+        self,
+        operation: str,
+        schema: TableDefinition,
+        run: Callable[[Database, TableDefinition], R],
+        *,
+        empty: R,
+        item: object = None,
+    ) -> R:
+        """Read from a table. Only a caller with write access may create it or add fields to it.
 
-    def require(permission: str, operation: str, schema: TableDefinition) -> None:
+        Args:
+            empty: The result if the table doesn't exist, and the caller may not create it.
+            item: As for `ServedDatabase.use`.
+        """
+        self.require("read", operation, schema)
+        resource = f"{self._served.name}.{schema.name}"
+        is_writer = not _is_internal(schema.name) and self._access.may_see("db.write", resource)
+        if is_writer or schema.fields is None:
+            return await self._served.use(lambda database: run(database, schema), item=item)
+
+        def run_untyped(database: Database) -> R:
+            if not database.has_table(schema.name):
+                return empty
+            return run(database, TableDefinition(schema.name))
+
+        return await self._served.use(run_untyped)
+
+    def require(self, permission: str, operation: str, schema: TableDefinition) -> None:
         """Raise `UnauthorizedError` unless the caller may read or write a table."""
-        who, table = actor.get(), f"{served.name}.{schema.name}"
-        if who is not None and who.is_command:
-            access.require_scope(f"db.{operation}", f"microos:db:{permission}")
+        caller = actor.get()
+        if caller is not None and caller.is_command:
+            self._access.require_scope(f"db.{operation}", f"microos:db:{permission}")
         if not _is_internal(schema.name):
-            access.require(f"db.{permission}", table)
+            self._access.require(f"db.{permission}", f"{self._served.name}.{schema.name}")
         elif permission == "write":
             raise RejectedError(
                 f"table {schema.name!r} is internal to microos and cannot be written to directly; "
@@ -422,49 +484,62 @@ def build_database_service(served: ServedDatabase, writer: EventWriter) -> Servi
             )
         else:
             # The outbox holds the events of every topic.
-            access.require_scope("db.outbox", ADMIN_READ)
+            self._access.require_scope("db.outbox", ADMIN_READ)
 
-    async def query(
-        operation: str,
-        schema: TableDefinition,
-        run: Callable[[Database, TableDefinition], R],
-        empty: R,
-        item: object = None,
-    ) -> R:
-        """Read from a table. Only a caller with write access may create it or add fields to it."""
-        require("read", operation, schema)
-        table = f"{served.name}.{schema.name}"
-        is_writer = not _is_internal(schema.name) and access.may_see("db.write", table)
-        if is_writer or schema.fields is None:
-            return await served.use(lambda database: run(database, schema), item=item)
-        stored = TableDefinition(schema.name)
-        return await served.use(
-            lambda database: run(database, stored) if database.has_table(schema.name) else empty
-        )
+    def authorize_events(self, events: list[EventRecord]) -> list[EventRecord]:
+        """Check the events of a write, and return them as they are to be stored.
+
+        This must happen now, because the relay won't know who the caller was.
+        """
+        for event in events:
+            check_publishable(event.topic)
+            require_write(self._access, event.topic)
+        caller = actor.get()
+        if caller is None or not caller.client:
+            return events
+        # An untrusted client could claim any origin.
+        origin = caller.source or self._served.name_of(NodeId(caller.client))
+        return [replace(event, origin=origin) for event in events]
+
+
+def build_database_service(served: ServedDatabase, writer: EventWriter) -> Service:
+    """Build the RPC service that table handles send their requests to.
+
+    Args:
+        writer: Publishes the events that the service's leader task relays from the outbox
+            (`db/_outbox.py`).
+    """
+    service = DatabaseService(served.service)
+    guard = _TableGuard(served)
+
+    # The endpoints are marked `internal` because their schemas would bloat the node's member
+    # record, and `public` because access is authorized per table rather than per endpoint.
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def read(schema: TableDefinition, id: Id) -> StoredRow | None:
-        return await query("read", schema, partial(Database.read, id=id), None, (schema, id))
+        run = partial(Database.read, id=id)
+        return await guard.query("read", schema, run, empty=None, item=(schema, id))
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def search(schema: TableDefinition, search: SearchRequest) -> SearchResponse:
         run = partial(Database.search, search=search)
-        return await query("search", schema, run, SearchResponse((), ""))
+        return await guard.query("search", schema, run, empty=SearchResponse((), ""))
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def count(schema: TableDefinition, where: dict[str, Any]) -> int:
-        return await query("count", schema, partial(Database.count, where=where), 0)
+        run = partial(Database.count, where=where)
+        return await guard.query("count", schema, run, empty=0)
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def tables() -> dict[str, dict[str, FieldKind]]:
-        found = await served.use(Database.tables)
+        all_tables = await served.use(Database.tables)
         return {
             name: dict(fields)
-            for name, fields in found.items()
-            if access.may_see("db.read", f"{served.name}.{name}")
+            for name, fields in all_tables.items()
+            if served.access.may_see("db.read", f"{served.name}.{name}")
         }
 
-    # Not marked as idempotent, because a retry could overwrite a later write.
+    # Writes aren't marked as idempotent, because a retry could overwrite a later write.
 
     @service.rpc(internal=True, public=True)
     async def write(
@@ -476,23 +551,20 @@ def build_database_service(served: ServedDatabase, writer: EventWriter) -> Servi
         ttl: float | None,
         events: list[EventRecord],
     ) -> int:
-        require("write", "put", schema)
-        for event in events:
-            check_publishable(event.topic)
-            require_write(access, event.topic)
-        who = actor.get()
-        if who is not None and who.client:
-            origin = who.source or served.name_of(NodeId(who.client))
-            events = [replace(event, origin=origin) for event in events]
+        guard.require("write", "put", schema)
+        if events:
+            events = guard.authorize_events(events)
         request = WriteRequest(schema, id, data, mode, if_version, ttl, events)
-        version = await served.use(lambda d: d.write(*request), writes=True, item=request)
+        version = await served.use(
+            lambda database: database.write(*request), writes=True, item=request
+        )
         if events:
             served.announce_outbox()
         return version
 
     @service.rpc(internal=True, public=True)
     async def delete(schema: TableDefinition, id: Id, if_version: int | None) -> None:
-        require("write", "delete", schema)
+        guard.require("write", "delete", schema)
         await served.use(lambda database: database.delete(schema, id, if_version))
 
     @service.check(every=CHECK_INTERVAL, timeout=CHECK_TIMEOUT)

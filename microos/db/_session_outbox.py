@@ -119,12 +119,13 @@ class Outbox:
             raise TypeError(
                 f"session must be a SQLAlchemy session or connection, got {type(session).__name__}"
             )
-        found = handle_of(topic)
-        found = found if isinstance(found, Topic) else self._events.topic(topic)
+        handle = handle_of(topic)
+        if not isinstance(handle, Topic):
+            handle = self._events.topic(topic)
         id = self._entropy(16).hex()
 
         def make_row() -> dict[str, Any]:
-            record = outbox_record(found, value, key, id, metadata or {}, content_type)
+            record = outbox_record(handle, value, key, id, metadata or {}, content_type)
             return {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
 
         if not iscoroutinefunction(session.commit):
@@ -135,8 +136,10 @@ class Outbox:
         return inserted
 
     def _insert(self, session: Any, make_row: Callable[[], dict[str, Any]]) -> str:
+        """Insert an event's row with a synchronous session or connection, and return its ID."""
         connection = session
         if hasattr(session, "flush"):
+            # Take the row locks before the event gets its position. See the module docstring.
             session.flush()
             connection = session.connection(bind_arguments={"clause": self._statement})
         if connection._is_autocommit_isolation():
@@ -145,7 +148,8 @@ class Outbox:
                 "AUTOCOMMIT; use another isolation level, or publish to the topic directly"
             )
         table = self._statement.table
-        if (schema := connection.schema_for_object(table)) != table.schema:
+        schema = connection.schema_for_object(table)
+        if schema != table.schema:
             raise ValueError(
                 f"the connection's schema_translate_map moves the outbox table to {schema!r}, "
                 "where the relay wouldn't find the event; define the table in a MetaData whose "
@@ -158,4 +162,4 @@ class Outbox:
 
 def _topic_hash(topic: str) -> int:
     """Return a topic's value in the table, which doesn't depend on the column's collation."""
-    return xxh3(topic.encode()) >> 1
+    return xxh3(topic.encode()) >> 1  # The column is a signed 64-bit integer.

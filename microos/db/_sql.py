@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import operator
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
 from functools import lru_cache
@@ -86,9 +86,12 @@ READ_TIME = {
     "mysql": "SELECT unix_timestamp(now(6))",
 }
 
-OPERATORS = {
-    **{name: getattr(operator, name) for name in ("eq", "ne", "lt", "gt")},
+OPERATORS: Mapping[str, Callable[[Any, Any], Any]] = {
+    "eq": operator.eq,
+    "ne": operator.ne,
+    "lt": operator.lt,
     "lte": operator.le,
+    "gt": operator.gt,
     "gte": operator.ge,
     "in": sa.ColumnClause.in_,
 }
@@ -133,11 +136,13 @@ class SQLBackend(SQLConnections):
         except self.driver.Error as error:
             if self.classify_error(error) is not RejectedError:
                 raise
+            # The query was rejected, so the table presumably doesn't exist yet.
             self.prepare(ID_TABLE, {})
             row = None
         if row is None:
             # Another node may win the race, so read the ID back.
-            self.write([RowWrite(ID_TABLE, StoredRow("id", 1, 0, NEVER, proposed), {}, 0)])
+            proposal = StoredRow("id", version=1, created=0, expires=NEVER, data=proposed)
+            self.write([RowWrite(ID_TABLE, proposal, fields={}, version=0)])
             row = self.read(ID_TABLE, "id")
             assert row is not None
         self._file = self._file_identity()
@@ -146,8 +151,8 @@ class SQLBackend(SQLConnections):
     def _file_identity(self) -> tuple[int, int] | None:
         if self.kind == "sqlite" and self.url.database:
             with suppress(OSError):
-                found = os.stat(self.url.database)
-                return found.st_dev, found.st_ino
+                status = os.stat(self.url.database)
+                return status.st_dev, status.st_ino
         return None
 
     def time(self) -> float | None:
@@ -165,21 +170,25 @@ class SQLBackend(SQLConnections):
             types[self.kind].partition("(")[0].partition(" COLLATE")[0]: kind
             for kind, types in COLUMN_TYPES.items()
         }
-        found: dict[str, dict[str, FieldKind]] = {}
+        tables: dict[str, dict[str, FieldKind]] = {}
         with self.connect() as connection:
             for table, column, type in connection.exec_driver_sql(LIST_COLUMNS[self.kind]):
+                # The database may also hold the application's tables. Ours start with `_id`.
                 if column == "_id":
-                    found[table] = {}
-                elif table in found and not column.startswith("_") and type.lower() in kinds:
-                    found[table][column] = kinds[type.lower()]
-        return found
+                    tables[table] = {}
+                elif table in tables and not column.startswith("_") and type.lower() in kinds:
+                    tables[table][column] = kinds[type.lower()]
+        return tables
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
         while True:
-            known = self._tables().get(table)
-            new = {name: kind for name, kind in fields.items() if name not in (known or {})}
-            statements = self._create_table(table) if known is None else []
-            statements += self._add_columns(table, new) if new else []
+            existing = self._tables().get(table)
+            statements = []
+            if existing is None:
+                statements += self._create_table(table)
+            missing = {name: kind for name, kind in fields.items() if name not in (existing or {})}
+            if missing:
+                statements += self._add_columns(table, missing)
             if not statements:
                 return
             try:
@@ -187,7 +196,7 @@ class SQLBackend(SQLConnections):
                     for statement in statements:
                         connection.exec_driver_sql(statement)
             except self.driver.Error:
-                if self._tables().get(table) == known:
+                if self._tables().get(table) == existing:
                     raise
                 # Another node changed the table concurrently, so start over.
 
@@ -195,7 +204,8 @@ class SQLBackend(SQLConnections):
     # Core can express neither that nor `ADD COLUMN`.
 
     def _create_table(self, table: str) -> list[str]:
-        text, integer = COLUMN_TYPES["text"][self.kind], COLUMN_TYPES["integer"][self.kind]
+        text = COLUMN_TYPES["text"][self.kind]
+        integer = COLUMN_TYPES["integer"][self.kind]
         start = (
             f"CREATE TABLE {self._quote(table)} (_id {text} PRIMARY KEY, _version {integer} NOT "
             f"NULL, _created {integer} NOT NULL, _expires {integer} NOT NULL"
@@ -207,7 +217,9 @@ class SQLBackend(SQLConnections):
         return [f"{start}, _data text NOT NULL)", index]
 
     def _add_columns(self, table: str, fields: FieldKinds) -> list[str]:
-        alter, quote = f"ALTER TABLE {self._quote(table)}", self._quote
+        """Return the statements that add indexed columns, exempt from the statement timeout."""
+        quote = self._quote
+        alter = f"ALTER TABLE {quote(table)}"
         added = {
             name: f"ADD COLUMN {quote(name)} {COLUMN_TYPES[kind][self.kind]}"
             for name, kind in fields.items()
@@ -215,16 +227,18 @@ class SQLBackend(SQLConnections):
         if self.kind == "mysql":
             parts = ", ".join(f"{added[name]}, ADD INDEX ({quote(name)}, _id)" for name in fields)
             return [f"/*M! SET STATEMENT max_statement_time = 0 FOR */ {alter} {parts}"]
-        return [
-            *(["SET LOCAL statement_timeout = 0"] if self.kind == "postgresql" else []),
-            *(f"{alter} {part}" for part in added.values()),
-            *(f"{self._create_index(table, name)} ({quote(name)}, _id)" for name in fields),
-        ]
+        statements = []
+        if self.kind == "postgresql":
+            statements.append("SET LOCAL statement_timeout = 0")
+        statements += [f"{alter} {part}" for part in added.values()]
+        statements += [f"{self._create_index(table, name)} ({quote(name)}, _id)" for name in fields]
+        return statements
 
     def _create_index(self, table: str, column: str) -> str:
         name = f"{table}.{column}"
         if len(name) > INDEX_NAME_LENGTH:
-            name = f"{name[: INDEX_NAME_LENGTH - 17]}.{xxh3(name.encode()):016x}"
+            suffix = f".{xxh3(name.encode()):016x}"  # It keeps truncated names distinct.
+            name = name[: INDEX_NAME_LENGTH - len(suffix)] + suffix
         return f"CREATE INDEX {self._quote(name)} ON {self._quote(table)}"
 
     # Rows.
@@ -250,11 +264,12 @@ class SQLBackend(SQLConnections):
         return f"_id IN ({', '.join([self._marker] * len(ids))})", ids
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
+        # To replace a row, delete and reinsert it, which also clears any columns that other nodes
+        # have added. Rows that have values for the same fields share an INSERT statement.
         replaced: dict[str, list[tuple[str, int]]] = {}
         inserted: dict[tuple[str, _Fields], list[dict[str, Any]]] = {}
         # A consistent order avoids deadlocks between batches.
         for write in sorted(writes, key=lambda each: (each.table, each.row.id)):
-            # Delete and reinsert the row, which also clears any columns added by other nodes.
             if write.version:
                 replaced.setdefault(write.table, []).append((write.row.id, write.version))
             fields = tuple((name, type(value)) for name, value in write.fields.items())
@@ -264,10 +279,11 @@ class SQLBackend(SQLConnections):
             with self.transaction() as connection:
                 for table, versions in replaced.items():
                     if not self._delete(connection, table, versions):
-                        raise _VersionMismatchError
+                        raise _VersionMismatchError  # This rolls the transaction back.
                 for (table, fields), rows in inserted.items():
                     self._insert(connection, table, fields, rows)
         except (_VersionMismatchError, self.driver.IntegrityError):
+            # An `IntegrityError` means that a row which must not exist does.
             return False
         return True
 
@@ -278,7 +294,8 @@ class SQLBackend(SQLConnections):
             connection.execute(_insert_statement(table, fields), rows)
             return
         # One JSON parameter costs a fraction of the CPU time of a parameter per value.
-        name, columns = self._quote(table), ", ".join(map(self._quote, rows[0]))
+        name = self._quote(table)
+        columns = ", ".join(map(self._quote, rows[0]))
         connection.exec_driver_sql(
             f"INSERT INTO {name} ({columns}) "
             f"SELECT {columns} FROM json_populate_recordset(NULL::{name}, %s)",
@@ -289,15 +306,18 @@ class SQLBackend(SQLConnections):
         self, connection: sa.Connection, table: str, versions: Sequence[tuple[str, int]]
     ) -> bool:
         """Delete the rows whose versions match, and return whether all of them did."""
-        name, ids = self._quote(table), [id for id, _ in versions]
+        name = self._quote(table)
+        ids = [id for id, _ in versions]
         matches, values = self._id_in(ids)
         # MySQL prefers to scan a small table, and would then wait for unrelated rows.
         hint = f"USING {name} FORCE INDEX (PRIMARY)" if self.kind == "mysql" else ""
+        # `expected` is an SQL expression that looks up a row's required version by its ID.
         if self.kind == "postgresql" and len(ids) > 1:
             expected = "(%s::bigint[])[array_position(%s, _id)]"
             values = [*values, [version for _, version in versions], ids]
         else:
-            expected = f"CASE _id {f'WHEN {self._marker} THEN {self._marker} ' * len(ids)}END"
+            cases = f"WHEN {self._marker} THEN {self._marker} " * len(ids)
+            expected = f"CASE _id {cases}END"
             values = [*values, *chain.from_iterable(versions)]
         statement = f"DELETE FROM {name} {hint} WHERE {matches} AND _version = {expected}"
         return connection.exec_driver_sql(statement, tuple(values)).rowcount == len(ids)
@@ -313,11 +333,11 @@ class SQLBackend(SQLConnections):
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         conditions, values = _split(query)
-        after: Any = None
+        cursor_type: Any = None
         if query.after is not None:
             values["value"], values["id"] = query.after
-            after = type(values["value"])
-        statement = _search_statement(table, conditions, query.order, query.reverse, after)
+            cursor_type = type(values["value"])
+        statement = _search_statement(table, conditions, query.order, query.reverse, cursor_type)
         with self.connect() as connection:
             rows = connection.execute(statement, {**values, "limit": query.limit}).all()
         return [StoredRow(*row) for row in rows]
@@ -332,19 +352,20 @@ class SQLBackend(SQLConnections):
         # The literal lets SQLite and PostgreSQL use the partial index.
         expired = (rows.c._expires < sa.literal_column(str(NEVER)), rows.c._expires <= now)
         with self.transaction() as connection:
-            found = sa.select(rows.c._id).where(*expired).limit(PURGE_BATCH_SIZE)
-            if ids := connection.scalars(found).all():
+            batch = sa.select(rows.c._id).where(*expired).limit(PURGE_BATCH_SIZE)
+            if ids := connection.scalars(batch).all():
+                # Repeat the condition, in case a row has been rewritten since the query.
                 connection.execute(rows.delete().where(*expired, rows.c._id.in_(ids)))
         return len(ids) == PURGE_BATCH_SIZE
 
 
-def _column(name: str, of: type = object) -> sa.ColumnClause[Any]:
+def _column(name: str, value_type: type = object) -> sa.ColumnClause[Any]:
     # Always quote, because SQLAlchemy doesn't know every server version's reserved words.
-    return sa.column(sa.quoted_name(name, True), PARAMETER_TYPES.get(of))
+    return sa.column(sa.quoted_name(name, True), PARAMETER_TYPES.get(value_type))
 
 
-def _parameter(name: str, of: type) -> sa.BindParameter[Any]:
-    return sa.bindparam(name, type_=PARAMETER_TYPES.get(of))
+def _parameter(name: str, value_type: type) -> sa.BindParameter[Any]:
+    return sa.bindparam(name, type_=PARAMETER_TYPES.get(value_type))
 
 
 @lru_cache(1024)
@@ -363,20 +384,25 @@ def _insert_statement(table: str, fields: _Fields) -> sa.Insert:
 
 def _split(query: RowQuery) -> tuple[_Conditions, dict[str, Any]]:
     """Separate the shape of a query's conditions from their values."""
-    shape, values = [], dict[str, Any](now=query.now)
-    for number, each in enumerate(query.conditions):
-        values[f"value_{number}"] = each.value
-        example = each.value[0] if each.operator == "in" else each.value
-        shape.append((each.field, each.operator, type(example)))
+    shape = []
+    values: dict[str, Any] = {"now": query.now}
+    for number, condition in enumerate(query.conditions):
+        values[f"value_{number}"] = condition.value
+        example = condition.value[0] if condition.operator == "in" else condition.value
+        shape.append((condition.field, condition.operator, type(example)))
     return tuple(shape), values
 
 
 def _where(rows: sa.TableClause, conditions: _Conditions) -> list[sa.ColumnElement[bool]]:
-    found = [rows.c._expires > _parameter("now", int)]
-    for number, (name, operator_name, of) in enumerate(conditions):
-        field, value = _column(name, of), _parameter(f"value_{number}", of)
-        found.append(field.is_(None) if of is NoneType else OPERATORS[operator_name](field, value))
-    return found
+    where = [rows.c._expires > _parameter("now", int)]
+    for number, (name, operator_name, value_type) in enumerate(conditions):
+        field = _column(name, value_type)
+        if value_type is NoneType:
+            where.append(field.is_(None))
+        else:
+            compare = OPERATORS[operator_name]
+            where.append(compare(field, _parameter(f"value_{number}", value_type)))
+    return where
 
 
 @lru_cache(1024)
@@ -387,23 +413,28 @@ def _count_statement(table: str, conditions: _Conditions) -> sa.Executable:
 
 @lru_cache(1024)
 def _search_statement(
-    table: str, conditions: _Conditions, order: str, reverse: bool, after: type | None
+    table: str, conditions: _Conditions, order: str, reverse: bool, cursor_type: type | None
 ) -> sa.Executable:
-    """Return a search. `after` is the type of the cursor's sort value, if there is a cursor."""
+    """Return a search. `cursor_type` is that of the cursor's sort value, or None on page one."""
     rows = _table(table)
-    keys = [_column(order), rows.c._id] if order else [rows.c._id]
     where = _where(rows, conditions)
+    sort_keys = [rows.c._id]
     if order:
-        where.append(keys[0].is_not(None))
-    if after is not None:
-        value, id = _parameter("value", after), _parameter("id", str)
+        sort_column = _column(order)
+        sort_keys = [sort_column, rows.c._id]
+        where.append(sort_column.is_not(None))
+    if cursor_type is not None:
+        last_value = _parameter("value", cursor_type)
+        last_id = _parameter("id", str)
         follows = operator.lt if reverse else operator.gt
         if order:
             # The two conditions are redundant, but MySQL can only use the index with the first
             # form, and PostgreSQL only with the second.
-            where.append(keys[0] <= value if reverse else keys[0] >= value)
-            where.append(follows(sa.tuple_(*keys), sa.tuple_(value, id)))
+            follows_or_equals = operator.le if reverse else operator.ge
+            where.append(follows_or_equals(sort_column, last_value))
+            where.append(follows(sa.tuple_(*sort_keys), sa.tuple_(last_value, last_id)))
         else:
-            where.append(follows(rows.c._id, id))
-    found = rows.select().where(*where).order_by(*(key.desc() if reverse else key for key in keys))
-    return found.limit(sa.bindparam("limit", type_=sa.Integer))
+            where.append(follows(rows.c._id, last_id))
+    ordering = [key.desc() if reverse else key for key in sort_keys]
+    limit = sa.bindparam("limit", type_=sa.Integer)
+    return rows.select().where(*where).order_by(*ordering).limit(limit)

@@ -158,14 +158,25 @@ class SQLConnections:
         """Whether a read-only server counts as down."""
         self._enables_wal = enables_wal
         self._is_closed = False
-        # Serialize writes in-process, because SQLite's busy handler is unfair and can starve
-        # writers.
-        self._writing: AbstractContextManager[object] = (
-            threading.Lock() if self.kind == "sqlite" else nullcontext()
-        )
+        self._writing: AbstractContextManager[object] = nullcontext()
+        if self.kind == "sqlite":
+            # Serialize writes in-process, because SQLite's busy handler is unfair and can starve
+            # writers.
+            self._writing = threading.Lock()
+
         url, self._options = _connect_arguments(self.url)
+        self.sqlalchemy_engine = self._create_sqlalchemy_engine(url, size)
+        self.driver: Any = self.sqlalchemy_engine.dialect.loaded_dbapi
+        if self.kind == "mysql":
+            self._check_mysql_options()
+        sa.event.listen(self.sqlalchemy_engine, "do_connect", self._open)
+        sa.event.listen(self.sqlalchemy_engine, "connect", self._configure)
+        if self.kind != "sqlite":
+            sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_open)
+
+    def _create_sqlalchemy_engine(self, url: sa.URL, size: int) -> sa.Engine:
         try:
-            self.sqlalchemy_engine = sa.create_engine(
+            return sa.create_engine(
                 url,
                 connect_args=self._options,
                 isolation_level="AUTOCOMMIT",
@@ -182,18 +193,15 @@ class SQLConnections:
             raise ImportError(missing_extra(f"a {self.kind}:// URL", self.kind)) from error
         except sa.exc.ArgumentError:
             raise _invalid_url(self.kind, "bad format") from None
-        self.driver: Any = self.sqlalchemy_engine.dialect.loaded_dbapi
-        if self.kind == "mysql":
-            try:
-                signature(self.driver.Connection).bind(**self._options)
-            except TypeError as error:
-                raise ValueError(
-                    f"the database URL contains an option that PyMySQL does not support: {error}"
-                ) from None
-        sa.event.listen(self.sqlalchemy_engine, "do_connect", self._open)
-        sa.event.listen(self.sqlalchemy_engine, "connect", self._configure)
-        if self.kind != "sqlite":
-            sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_open)
+
+    def _check_mysql_options(self) -> None:
+        """Reject an unknown option now, because it would look like an outage when connecting."""
+        try:
+            signature(self.driver.Connection).bind(**self._options)
+        except TypeError as error:
+            raise ValueError(
+                f"the database URL contains an option that PyMySQL does not support: {error}"
+            ) from None
 
     @property
     def is_missing(self) -> bool:
@@ -232,6 +240,7 @@ class SQLConnections:
                 raise self.driver.OperationalError("the server is read-only")
 
     def _configure(self, connection: Any, _: object) -> None:
+        """Set up the session of a driver's connection that has just been opened."""
         with closing(connection.cursor()) as cursor:
             if self.kind == "sqlite":
                 if self._enables_wal:  # In WAL mode, writers never block readers.
@@ -248,7 +257,8 @@ class SQLConnections:
                 )
                 # A matching process ID rules out a pooler such as PgBouncer, whose server
                 # connections don't share prepared statements.
-                if cursor.fetchone()[-1] == connection.info.backend_pid:
+                *_settings, server_pid = cursor.fetchone()
+                if server_pid == connection.info.backend_pid:
                     connection.prepare_threshold = sys.maxsize  # Prepare only on request.
 
     def _require_open(self, connection: Any, *_: object) -> None:
@@ -257,21 +267,22 @@ class SQLConnections:
         Its socket is then readable. `pool_pre_ping` would cost as much as reading a record.
         """
         is_mysql = self.kind == "mysql"
-        if connection.open if is_mysql else not connection.closed:
-            poll = select.poll()
-            poll.register(connection._sock if is_mysql else connection, select.POLLIN)
-            if not poll.poll(0):
-                return
-        raise sa.exc.DisconnectionError
+        is_open = connection.open if is_mysql else not connection.closed
+        if not is_open:
+            raise sa.exc.DisconnectionError
+        socket = connection._sock if is_mysql else connection
+        poll = select.poll()
+        poll.register(socket, select.POLLIN)
+        if poll.poll(0):
+            raise sa.exc.DisconnectionError
 
     @contextmanager
     def connect(self, *, is_raw: bool = False) -> Iterator[Any]:
         """Check out a SQLAlchemy `Connection`, or the driver's connection if `is_raw`."""
         pool = self.sqlalchemy_engine.pool
         try:
-            with closing(
-                pool.connect() if is_raw else self.sqlalchemy_engine.connect()
-            ) as connection:
+            connection = pool.connect() if is_raw else self.sqlalchemy_engine.connect()
+            with closing(connection):
                 yield connection
         except (sa.exc.DBAPIError, self.driver.Error) as error:
             cause = getattr(error, "orig", None) or error  # The wrapper quotes the parameters.
@@ -279,6 +290,8 @@ class SQLConnections:
                 self.sqlalchemy_engine.dispose()
             raise cause from None
         finally:
+            # Disposing of a pool closes only its idle connections. If that happened while ours was
+            # checked out, it has just returned to a pool that nobody else will close.
             if self._is_closed or pool is not self.sqlalchemy_engine.pool:
                 pool.dispose()
 
@@ -301,17 +314,15 @@ class SQLConnections:
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
         driver = self.driver
-        code = _code_of(error)
         if isinstance(error, _UncertainCommitError):
             return UncertainError
-        if code in MISCONFIGURED or isinstance(error, FileNotFoundError):  # A file for TLS.
+        if self._is_misconfigured(error):
             return UnauthorizedError
-        if isinstance(error, driver.OperationalError) and (
-            is_untrusted_certificate(error) or re.search(MISCONFIGURED_TEXT, str(error))
-        ):
-            return UnauthorizedError
-        invalid = (driver.ProgrammingError, driver.DataError, driver.IntegrityError)
-        if code in REJECTED or (isinstance(error, invalid) and code not in SESSION_REPLACED):
+        code = _code_of(error)
+        blames_statement = isinstance(
+            error, driver.ProgrammingError | driver.DataError | driver.IntegrityError
+        )
+        if code in REJECTED or (blames_statement and code not in SESSION_REPLACED):
             return RejectedError
         if isinstance(error, sa.exc.StatementError):  # A parameter couldn't be converted.
             return RejectedError
@@ -320,6 +331,16 @@ class SQLConnections:
         if isinstance(error, (driver.Error, OSError, sa.exc.InvalidRequestError)):
             return UnavailableError
         return None
+
+    def _is_misconfigured(self, error: Exception) -> bool:
+        """Return whether the URL is at fault for an error."""
+        if _code_of(error) in MISCONFIGURED:
+            return True
+        if isinstance(error, FileNotFoundError):  # A file for TLS is missing.
+            return True
+        if not isinstance(error, self.driver.OperationalError):
+            return False
+        return is_untrusted_certificate(error) or bool(re.search(MISCONFIGURED_TEXT, str(error)))
 
     def close(self) -> None:
         """Close the idle connections now, and the others when they are returned.
@@ -338,9 +359,9 @@ def _code_of(error: BaseException | None) -> str | int | None:
     return getattr(error, "sqlstate", None) or getattr(error, "sqlite_errorname", None)
 
 
-def _parse_url(given: str | sa.URL) -> sa.URL:
+def _parse_url(original: str | sa.URL) -> sa.URL:
     """Validate a URL, and replace its driver with ours."""
-    scheme = given.drivername if isinstance(given, sa.URL) else given.partition("://")[0]
+    scheme = original.drivername if isinstance(original, sa.URL) else original.partition("://")[0]
     kind = scheme.partition("+")[0]
     kind = ALIASES.get(kind, kind)
     if kind not in DRIVERS:
@@ -348,19 +369,25 @@ def _parse_url(given: str | sa.URL) -> sa.URL:
             "unsupported database URL; expected sqlite://, postgresql://, mysql:// or mariadb://"
         )
     try:
-        url = sa.make_url(given).set(drivername=f"{kind}+{DRIVERS[kind]}")
+        url = sa.make_url(original).set(drivername=f"{kind}+{DRIVERS[kind]}")
     except (ValueError, sa.exc.ArgumentError):  # The message may contain part of the password.
         raise _invalid_url(kind, "bad format") from None
     if kind == "sqlite":
-        if url.host or url.username or url.database == "":
-            raise _invalid_url(kind, "bad format")
-        is_file = url.database not in (None, ":memory:") and "uri" not in url.query
-        return url.set(database=os.path.abspath(url.database or "")) if is_file else url
+        return _check_sqlite_url(url)
     if not url.database:
         raise _invalid_url(kind, "missing database name")
     if "@" in f"{url.host}{url.database}":  # The rest of a password that wasn't escaped.
         raise _invalid_url(kind, "bad format")
     return url
+
+
+def _check_sqlite_url(url: sa.URL) -> sa.URL:
+    """Validate a SQLite URL, and make its path independent of the working directory."""
+    if url.host or url.username or url.database == "":
+        raise _invalid_url("sqlite", "bad format")
+    if url.database is None or url.database == ":memory:" or "uri" in url.query:
+        return url
+    return url.set(database=os.path.abspath(url.database))
 
 
 def _invalid_url(kind: str, problem: str) -> ValueError:

@@ -126,11 +126,10 @@ class Table(Handle, Generic[T]):
         self._call = call
         self._events = events
         self._codec: Codec[T] = storage_codec_of(type, f"table {name!r}")
-        records = members_of(self._codec.shape)
-        self._keys = {field.name: key for each in records for key, field in each.fields.items()}
-        self._keys |= {key: key for key in self._keys.values()}
+        self._keys = _json_keys(self._codec)
         """Maps field names and aliases to JSON keys, so that searches accept either."""
-        self._schema = TableDefinition(name, None if type is Any else indexable_fields(self._codec))
+        fields = None if type is Any else indexable_fields(self._codec)
+        self._schema = TableDefinition(name, fields)
 
     # Reading.
 
@@ -192,14 +191,16 @@ class Table(Handle, Generic[T]):
             NoMemberError, UnavailableError: As for `read`.
         """
         search = SearchRequest(self._conditions(where), self._key(order_by), reverse, after, limit)
-        found = await self._call("search", _search_response, (self._schema, search), timeout)
-        page, unreadable = Page[T](), dict[str, RejectedError]()
-        for row in found.rows:
+        response = await self._call("search", _search_response, (self._schema, search), timeout)
+        page = Page[T]()
+        unreadable: dict[str, RejectedError] = {}
+        for row in response.rows:
             try:
                 page.append(self._record(row))
             except RejectedError as error:
                 unreadable[row.id] = error
-        page.next, page.unreadable = found.next, unreadable
+        page.next = response.next
+        page.unreadable = unreadable
         return page
 
     @any_thread
@@ -228,8 +229,9 @@ class Table(Handle, Generic[T]):
             search = SearchRequest(
                 conditions, self._key(order_by), reverse, after.decode(), limits.DB_PAGE_MAX
             )
-            found = await self._call("search", _search_response, (self._schema, search), timeout)
-            return [(row.id, row) for row in found.rows], found.next.encode(), not found.next
+            response = await self._call("search", _search_response, (self._schema, search), timeout)
+            is_last_page = not response.next
+            return [(row.id, row) for row in response.rows], response.next.encode(), is_last_page
 
         return Scan(read_page, b"", lambda _, row: self._record(row).value, defers_errors=True)
 
@@ -400,14 +402,16 @@ class Table(Handle, Generic[T]):
 
     def _key(self, name: str) -> str:
         """Translate a field name to its JSON key, keeping any operator suffix."""
-        field, separator, operator = (name, "", "") if name in self._keys else name.rpartition("__")
+        if name in self._keys:
+            return self._keys[name]
+        field, separator, operator = name.rpartition("__")
         return self._keys.get(field, field) + separator + operator
 
     def _conditions(self, where: Mapping[str, Any]) -> dict[str, Any]:
         """Convert search conditions to the keys and values that JSON records use."""
         return {
-            self._key(name): msgspec.json.decode(UNTYPED.render(v, name))
-            for name, v in where.items()
+            self._key(name): msgspec.json.decode(UNTYPED.render(value, name))
+            for name, value in where.items()
         }
 
     def _encode(self, id: str, value: T) -> str:
@@ -447,17 +451,28 @@ def _is_name(name: str) -> bool:
     return re.match(NAME, name) is not None and len(name) <= limits.DB_NAME_LENGTH
 
 
+def _json_keys(codec: Codec[Any]) -> dict[str, str]:
+    """Map the name of each of a type's fields to its JSON key, and each JSON key to itself."""
+    keys = {}
+    for record in members_of(codec.shape):
+        for key, field in record.fields.items():
+            keys[field.name] = key
+    return keys | {key: key for key in keys.values()}
+
+
 def indexable_fields(codec: Codec[Any]) -> dict[str, FieldKind]:
     """Return the kinds of a type's indexable fields, by JSON key."""
+    shapes = list(members_of(codec.shape))
+    if len(shapes) != 1 or shapes[0].kind != "record":
+        return {}
     fields: dict[str, FieldKind] = {}
-    match members_of(codec.shape):
-        case [Shape(kind="record") as record]:
-            for key, field in record.fields.items():
-                match list(
-                    {kind for each in members_of(field.shape) for kind in _field_kinds(each)}
-                ):
-                    case [str() as kind] if _is_name(key):
-                        fields[key] = kind
+    for key, field in shapes[0].fields.items():
+        kinds = {kind for shape in members_of(field.shape) for kind in _field_kinds(shape)}
+        # A column has one type, so all members of a union must be of the same kind.
+        if len(kinds) == 1 and _is_name(key):
+            (kind,) = kinds
+            if kind is not None:
+                fields[key] = kind
     return fields
 
 
@@ -474,6 +489,7 @@ def _field_kinds(shape: Shape) -> Iterator[FieldKind | None]:
         yield next((kind for base, kind in _KINDS.items() if issubclass(cls, base)), None)
 
 
+# The first match wins, so subclasses come first: `bool` before `int`, `datetime` before `date`.
 _KINDS: Mapping[type, FieldKind] = {
     bool: "boolean",
     int: "integer",

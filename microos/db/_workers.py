@@ -96,11 +96,13 @@ class DatabaseThreadPool:
         if self._first is None:
             self._first = job
         with self._lock:
-            needs_thread = self._running < self._threads and not (
-                batch is not None and any(each.batch == batch for each in self._waiting)
-            )
+            needs_thread = self._running < self._threads
+            if needs_thread and batch is not None:
+                # The thread that takes a waiting job of the same kind will take this one with it.
+                needs_thread = not any(other.batch == batch for other in self._waiting)
             self._waiting.append(job)
-            self._running += needs_thread
+            if needs_thread:
+                self._running += 1
         try:
             if needs_thread:
                 self._start_thread()
@@ -112,7 +114,9 @@ class DatabaseThreadPool:
             if self._first is job:
                 self._first = None
             if not job.has_ended:
-                with self._lock, suppress(ValueError):  # The job has already started.
+                # Withdraw the job, so that it doesn't start after its caller has given up.
+                # `remove` raises `ValueError` if a thread has already taken it.
+                with self._lock, suppress(ValueError):
                     self._waiting.remove(job)
                     self._abandoned += 1
         if isinstance(job.result, Exception):
@@ -144,29 +148,48 @@ class DatabaseThreadPool:
                 if not self._waiting:
                     self._running -= 1
                     return
-                jobs = [self._waiting.popleft()]
-                if (batch := jobs[0].batch) is not None:
-                    jobs += [each for each in self._waiting if each.batch == batch][: BATCH_MAX - 1]
-                    for job in jobs[1:]:
-                        self._waiting.remove(job)
-            results: Sequence[Any]
-            try:
-                if batch is None or len(jobs) == 1:
-                    results = [jobs[0].function()]
-                else:
-                    results = batch([job.item for job in jobs])
-            except Exception as error:
-                results = [error] * len(jobs)
-            others = []
-            for job, result in zip(jobs, results, strict=True):
-                job.result, job.has_ended = result, True
-                if job is self._first:
-                    os.write(self._input, b"\0")
-                else:
-                    others.append(job)
-            if others:
-                with suppress(trio.RunFinishedError):
-                    token.run_sync_soon(_wake, others)
+                jobs = self._take_batch()
+            self._report(jobs, _execute(jobs), token)
+
+    def _take_batch(self) -> list[_DatabaseJob]:
+        """Dequeue the oldest job and those that can run with it. The caller holds the lock."""
+        oldest = self._waiting.popleft()
+        if oldest.batch is None:
+            return [oldest]
+        same_kind = [job for job in self._waiting if job.batch == oldest.batch]
+        jobs = [oldest]
+        for job in same_kind[: BATCH_MAX - 1]:
+            self._waiting.remove(job)
+            jobs.append(job)
+        return jobs
+
+    def _report(
+        self, jobs: list[_DatabaseJob], results: Sequence[Any], token: trio.lowlevel.TrioToken
+    ) -> None:
+        """Hand the results to the waiting tasks, from a worker thread."""
+        others = []
+        for job, result in zip(jobs, results, strict=True):
+            # Store the result first, because `_wait_first` may see `has_ended` at any moment.
+            job.result = result
+            job.has_ended = True
+            if job is self._first:
+                os.write(self._input, b"\0")
+            else:
+                others.append(job)
+        if others:
+            with suppress(trio.RunFinishedError):  # The node has stopped, so nobody is waiting.
+                token.run_sync_soon(_wake, others)
+
+
+def _execute(jobs: list[_DatabaseJob]) -> Sequence[Any]:
+    """Run a job or a batch of them, and return the result or the exception of each."""
+    batch = jobs[0].batch
+    try:
+        if batch is None or len(jobs) == 1:
+            return [jobs[0].function()]
+        return batch([job.item for job in jobs])
+    except Exception as error:
+        return [error] * len(jobs)
 
 
 def _wake(jobs: list[_DatabaseJob]) -> None:

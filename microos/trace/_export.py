@@ -60,35 +60,48 @@ def zipkin_json(spans: Sequence[Span]) -> bytes:
 
 
 def _zipkin_span(span: Span) -> dict[str, Any]:
-    # Zipkin marks every span with an `error` tag as failed, whatever the tag's value.
-    renamed = {"error": "fields.error", "node": "peer.node" if span.kind == "attempt" else "node"}
-    tags = {renamed.get(name, name): str(value) for name, value in span.fields.items()}
-    found: dict[str, Any] = {
+    name = f"attempt {span.name}" if span.kind == "attempt" else span.name
+    encoded: dict[str, Any] = {
         "traceId": span.trace,
         "id": span.id,
-        "name": f"{span.kind} {span.name}" if span.kind == "attempt" else span.name,
+        "name": name,
         "timestamp": round(span.time * 1e6),
         "duration": max(1, round(span.duration * 1e6)),
         "localEndpoint": {"serviceName": span.service or span.node},
-        "tags": {"node": span.node, **tags},
+        "tags": _zipkin_tags(span),
         "annotations": [
             {"timestamp": round(event.time * 1e6), "value": event.text} for event in span.events
         ],
     }
     if span.parent:
-        found["parentId"] = span.parent
+        encoded["parentId"] = span.parent
     if span.kind in ZIPKIN_KINDS:
-        found["kind"] = "CONSUMER" if span.is_event_handler else ZIPKIN_KINDS[span.kind]
+        encoded["kind"] = "CONSUMER" if span.is_event_handler else ZIPKIN_KINDS[span.kind]
     # Without these, the dependency graph lacks events and the calls that reached no handler.
     if span.kind in ("call", "attempt"):
-        found["remoteEndpoint"] = {"serviceName": span.name.rpartition(".")[0]}
+        callee, _, _ = span.name.rpartition(".")
+        encoded["remoteEndpoint"] = {"serviceName": callee}
     elif span.kind == "publish" or span.is_event_handler:
-        found["remoteEndpoint"] = {"serviceName": BROKER}
-    if span.error:
-        found["tags"]["error" if span.failed else "outcome"] = span.error
+        encoded["remoteEndpoint"] = {"serviceName": BROKER}
+    return encoded
+
+
+def _zipkin_tags(span: Span) -> dict[str, Any]:
+    tags: dict[str, Any] = {"node": span.node}
+    for name, value in span.fields.items():
+        if name == "error":
+            # Zipkin marks every span with an `error` tag as failed, whatever the tag's value.
+            name = "fields.error"
+        elif name == "node" and span.kind == "attempt":
+            name = "peer.node"  # This is the node that was called.
+        tags[name] = str(value)
+    if span.failed:
+        tags["error"] = span.error
+    elif span.error:
+        tags["outcome"] = span.error
     if span.traceback:
-        found["tags"] |= exception_attributes(span)
-    return found
+        tags |= exception_attributes(span)
+    return tags
 
 
 class _NoRedirects(HTTPRedirectHandler):
@@ -140,33 +153,34 @@ def verify_zipkin(url: str) -> None:
         elif error.code < 400 or error.code in (404, 405):
             remedy = "expected a URL such as http://127.0.0.1:9411/api/v2/spans"
         else:
-            return
+            return  # Other statuses don't show that the setting is wrong.
         problem = f"{redact_url(url)} responded with status {error.code}"
         raise SettingsError([f"trace.zipkin: {problem}; {remedy}"]) from None
 
 
 def start_exporter(url: str, send: Send, observe: Callable[[str, object], None]) -> TraceExporter:
     """Start a background exporter for one server. `observe` is called from the exporter thread."""
-    reported = 0
+    reported_drops = 0
 
     def send_and_report(spans: Sequence[Span]) -> None:
-        nonlocal reported
+        nonlocal reported_drops
         with untraced():
             send(spans)
-        if not exporter.queued and (count := exporter.dropped - reported):
-            reported += count
+        if exporter.queued:
+            return  # Report the dropped traces only once the exporter has caught up.
+        count = exporter.dropped - reported_drops
+        if count:
+            reported_drops += count
             log_event(
                 observe, "warning", "traces.exports_dropped", url=redact_url(url), count=count
             )
 
+    def report_failure(error: BaseException) -> None:
+        reason = str(error)
+        log_event(observe, "warning", "traces.export_failed", url=redact_url(url), reason=reason)
+
     exporter: TraceExporter = BackgroundSender(
-        "microos-trace",
-        send_and_report,
-        lambda error: log_event(
-            observe, "warning", "traces.export_failed", url=redact_url(url), reason=str(error)
-        ),
-        capacity=TRACES_MAX,
-        attempts=ATTEMPTS_MAX,
+        "microos-trace", send_and_report, report_failure, capacity=TRACES_MAX, attempts=ATTEMPTS_MAX
     )
     return exporter
 
@@ -175,12 +189,12 @@ def exporters_of(
     settings: TraceSettings, observe: Callable[[str, object], None]
 ) -> list[TraceExporter]:
     """Return an exporter for each server in the settings."""
-    found = []
+    exporters = []
     if settings.zipkin:
         send = _zipkin_sender(settings.zipkin, TIMEOUT)
-        found.append(start_exporter(settings.zipkin, send, observe))
+        exporters.append(start_exporter(settings.zipkin, send, observe))
     if settings.otlp:
         from microos.trace._otel import to_otlp  # Deferred because it needs the `otel` extra.
 
-        found.append(start_exporter(settings.otlp, to_otlp(settings.otlp, TIMEOUT), observe))
-    return found
+        exporters.append(start_exporter(settings.otlp, to_otlp(settings.otlp, TIMEOUT), observe))
+    return exporters

@@ -54,22 +54,23 @@ def check_instrumentation(settings: TraceSettings) -> None:
 
 @cache
 def _find_instrumentors() -> list[Any]:
+    """Return the instrumentors of the installed `LIBRARIES`, or raise `SettingsError`."""
     from importlib.metadata import entry_points  # Importing this takes 20 ms.
 
     try:
         import microos.trace._otel  # noqa: F401
     except ImportError as error:
         raise SettingsError([missing_extra("trace.instrument", "otel")]) from error
-    found = []
+    instrumentors = []
     skipped = ""
     for entry in entry_points(group="opentelemetry_instrumentor"):
         if entry.name not in LIBRARIES:
             continue
         try:
-            found.append(_load(entry))
+            instrumentors.append(_load(entry))
         except ImportError as error:  # Some packages cover several libraries.
             skipped += f" (cannot instrument {entry.name}: {error})"
-    if not found:
+    if not instrumentors:
         raise SettingsError(
             [
                 "trace.instrument: no OpenTelemetry instrumentation for a database driver or an "
@@ -78,7 +79,7 @@ def _find_instrumentors() -> list[Any]:
                 "opentelemetry-instrumentation-requests"
             ]
         )
-    return found
+    return instrumentors
 
 
 def _load(entry: Any) -> Any:

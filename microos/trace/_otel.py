@@ -98,16 +98,18 @@ class _OtelTracer:
     """Keeps the current span in sync between microos and OpenTelemetry."""
 
     def parent(self) -> RemoteParent | None:
-        found = trace.get_current_span().get_span_context()
-        if not found.is_valid:
+        current = trace.get_current_span().get_span_context()
+        if not current.is_valid:
             return None
-        state, flags = found.trace_state, found.trace_flags
+        propagated = EMPTY
+        if current.trace_state:
+            propagated = propagated_headers({"tracestate": current.trace_state.to_header()})
         return RemoteParent(
-            found.trace_id.to_bytes(16, "big"),
-            found.span_id,
-            bool(flags & SAMPLED),
-            propagated_headers({"tracestate": state.to_header()}) if state else EMPTY,
-            flags & RANDOM,
+            current.trace_id.to_bytes(16, "big"),
+            current.span_id,
+            bool(current.trace_flags & SAMPLED),
+            propagated,
+            current.trace_flags & RANDOM,
         )
 
     def enter(self, span: RecordedSpan) -> Token[context.Context]:
@@ -122,29 +124,38 @@ class _OtelSpanProcessor(SpanProcessor):
 
     def on_end(self, span: ReadableSpan) -> None:
         """Record a finished span."""
-        found = span.get_span_context()
-        if not recorder.recorders or found is None or not span.start_time or not span.end_time:
+        span_context = span.get_span_context()
+        if not recorder.recorders:
+            return  # No node is open in this process.
+        if span_context is None or not span.start_time or not span.end_time:
             return
         parent = RemoteParent(
-            found.trace_id.to_bytes(16, "big"),
+            span_context.trace_id.to_bytes(16, "big"),
             span.parent.span_id if span.parent else 0,
-            bool(found.trace_flags & SAMPLED),
+            bool(span_context.trace_flags & SAMPLED),
         )
-        fields = {
-            name: recorder.to_field_value(value) for name, value in (span.attributes or {}).items()
-        }
+        attributes = span.attributes or {}
+        fields = {name: recorder.to_field_value(value) for name, value in attributes.items()}
         ours = recorder.recorders[0].received(span.kind.name.lower(), span.name, parent, fields)
-        ours.id = found.span_id
+        ours.id = span_context.span_id  # Its children refer to it by this ID.
+        # Our copy has only just started, so backdate it to get the original's duration, and then
+        # align its clock with the original's start time. OpenTelemetry counts nanoseconds.
         ours.started -= (span.end_time - span.start_time) / 1e9
         ours.trace.clock_offset = span.start_time / 1e9 - ours.started
         ours.events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
-            ours.fail(safe_excerpt(span.status.description or "error", limits.SPAN_TEXT_MAX))
-            for event in span.events:
-                if stack := (event.attributes or {}).get("exception.stacktrace"):
-                    redacted = redact_pydantic_input(safe_str(stack))
-                    ours.traceback = (redacted[-limits.TRACEBACK_LENGTH :],)
+            _copy_failure(span, ours)
         ours.end()
+
+
+def _copy_failure(span: ReadableSpan, ours: RecordedSpan) -> None:
+    """Give our copy of a failed span its error, and the traceback of its last exception."""
+    ours.fail(safe_excerpt(span.status.description or "error", limits.SPAN_TEXT_MAX))
+    for event in span.events:
+        attributes = event.attributes or {}
+        if stack := attributes.get("exception.stacktrace"):
+            redacted = redact_pydantic_input(safe_str(stack))
+            ours.traceback = (redacted[-limits.TRACEBACK_LENGTH :],)
 
 
 class _LibraryTracing(trace.TracerProvider):
@@ -227,25 +238,32 @@ class _LibrarySpanProcessor(SpanProcessor):
         """Record a finished span. This runs in the context of the code that made the call."""
         outer = recorder.current_span()
         scope = span.instrumentation_scope
-        if outer is None or self._provider in _bridged:
+        if outer is None:
             return
+        if self._provider in _bridged:
+            return  # The bridge records this span already.
         if scope is None or scope.name not in self._scopes:
-            return
+            return  # It doesn't come from one of our instrumentors.
         assert span.context and span.start_time and span.end_time
         fields = _fields_without_parameters(span)
         ours = outer.trace.recorder.span("client", span.name[: limits.SPAN_NAME_LENGTH], fields)
         ours.id = span.context.span_id  # The server's span names this one as its parent.
         ours.started -= (span.end_time - span.start_time) / 1e9
-        status = fields.get("http.response.status_code") or fields.get("http.status_code")
         if span.status.status_code is StatusCode.ERROR:
-            if isinstance(status, int) and status < SERVER_ERROR:
-                ours.error = f"status {status}"  # This is a rejection.
-            elif status:
-                ours.fail(f"status {status}")
-            else:
-                # Keep only the exception's type, because its message may quote the parameters.
-                ours.fail((span.status.description or "error").partition(":")[0])
+            _record_library_error(span, ours, fields)
         ours.end()
+
+
+def _record_library_error(span: ReadableSpan, ours: RecordedSpan, fields: dict[str, Any]) -> None:
+    status = fields.get("http.response.status_code") or fields.get("http.status_code")
+    if isinstance(status, int) and status < SERVER_ERROR:
+        ours.error = f"status {status}"  # This is a rejection.
+    elif status:
+        ours.fail(f"status {status}")
+    else:
+        # Keep only the exception's type, because its message may quote the parameters.
+        exception_type, _, _ = (span.status.description or "error").partition(":")
+        ours.fail(exception_type)
 
 
 def _fields_without_parameters(span: ReadableSpan) -> dict[str, Any]:
@@ -275,19 +293,21 @@ def enable_instrumentors(instrumentors: Sequence[Any]) -> None:
 def _as_parent(span: RecordedSpan) -> context.Context:
     """Return OpenTelemetry's current context, with `span` as its current span."""
     ours = span.trace
-    flags = ours.is_sampled | ours.random_flag
+    flags = ours.random_flag
+    if ours.is_sampled:
+        flags |= SAMPLED
     state = ours.propagated.get("tracestate", "")
-    found = _context_of(ours.id.hex(), f"{span.id:016x}", flags, state)
-    return trace.set_span_in_context(trace.NonRecordingSpan(found))
+    span_context = _context_of(ours.id.hex(), f"{span.id:016x}", flags, state)
+    return trace.set_span_in_context(trace.NonRecordingSpan(span_context))
 
 
 def _context_of(trace_id: str, span_id: str, flags: int = SAMPLED, state: str = "") -> SpanContext:
     return SpanContext(
         int(trace_id, 16),
         int(span_id, 16),
-        False,
-        TraceFlags(flags),
-        _parse_state(state) if state else None,
+        is_remote=False,
+        trace_flags=TraceFlags(flags),
+        trace_state=_parse_state(state) if state else None,
     )
 
 
@@ -305,10 +325,8 @@ def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
     exporter = OTLPSpanExporter(url, timeout=timeout)
 
     def send(spans: Sequence[Span]) -> None:
-        if (
-            exporter.export([_to_readable_span(span) for span in spans])
-            is not SpanExportResult.SUCCESS
-        ):
+        result = exporter.export([_to_readable_span(span) for span in spans])
+        if result is not SpanExportResult.SUCCESS:
             raise ConnectionError("failed to export spans to the collector")
 
     return send
@@ -317,22 +335,26 @@ def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
 def _to_readable_span(span: Span) -> ReadableSpan:
     """Convert a span to the type that OpenTelemetry exporters expect."""
     resource = {"service.name": span.service or span.node, "service.instance.id": span.node}
-    fields: dict[str, Any] = {k: v for k, v in span.fields.items() if v is not None}
+    fields: dict[str, Any] = {
+        name: value for name, value in span.fields.items() if value is not None
+    }
     if span.error and not span.failed:
         fields["outcome"] = span.error
     end = round((span.time + span.duration) * 1e9)
     events = [OtelEvent(event.text, timestamp=round(event.time * 1e9)) for event in span.events]
     if span.traceback:
         events.append(OtelEvent("exception", exception_attributes(span), end))
+    parent = _context_of(span.trace, span.parent) if span.parent else None
+    status = Status(StatusCode.ERROR, span.error) if span.failed else Status(StatusCode.UNSET)
     return ReadableSpan(
         name=span.name,
         context=_context_of(span.trace, span.id),
-        parent=_context_of(span.trace, span.parent) if span.parent else None,
+        parent=parent,
         resource=Resource(resource),
         attributes=fields,
         events=events,
         kind=KINDS.get(span.kind, SpanKind.INTERNAL),
-        status=Status(StatusCode.ERROR, span.error) if span.failed else Status(StatusCode.UNSET),
+        status=status,
         start_time=round(span.time * 1e9),
         end_time=end,
     )

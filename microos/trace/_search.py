@@ -11,15 +11,24 @@ doesn't know that the caller's retry succeeded.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import islice, zip_longest
+from functools import partial
+from itertools import chain, islice, zip_longest
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._telemetry.span import EVENT_ID, Span, SpanEvent, TraceDigest, TraceQuery, TraceSummary
+from microos._telemetry.span import (
+    EVENT_ID,
+    Span,
+    SpanEvent,
+    SpanStatus,
+    TraceDigest,
+    TraceQuery,
+    TraceSummary,
+)
 from microos._telemetry.span_recorder import (
     NON_REQUEST_KINDS,
     SERVER,
@@ -36,8 +45,27 @@ SPAN_ID_LENGTH = 16
 ERROR_LENGTH = 200
 """A digest truncates the errors of all but its root spans to this many characters."""
 
-END, EQUALS = "\0", "\1"
-"""The separators in `TraceDigest.terms`. A search can't match across them by accident."""
+# The separators in `TraceDigest.terms`. A search can't match across them by accident.
+END = "\0"
+EQUALS = "\1"
+
+_SpanFilter = Callable[[RecordedSpan], bool]
+
+
+class TraceCandidate(NamedTuple):
+    """A trace that a node proposes for a search. It is sent as a plain tuple."""
+
+    id: str
+    time: float
+    is_complete: bool
+    """Whether the trace passes all filters on that node alone."""
+
+
+class IndexedTrace(NamedTuple):
+    """An entry of a `TraceIndex`."""
+
+    digest: TraceDigest
+    summary: TraceSummary
 
 
 # Digests.
@@ -45,27 +73,38 @@ END, EQUALS = "\0", "\1"
 
 def digest_of(spans: Sequence[Span], *, is_stored: bool = False) -> TraceDigest:
     """Reduce some spans of one trace to what a search needs."""
-    durations: dict[str, float] = {}
+    services = []
     for span in spans:
-        target = str(span.fields.get("node")) if span.kind == "attempt" else span.node
-        for key in (span.node, target, *(f"{name}@{target}" for name in _served(span))):
-            durations[key] = max(span.duration, durations.get(key, 0.0))
-    services = [name for s in spans for name in (s.service, _callee(s.kind, s.name)) if name]
+        services += [span.service, _callee(span.kind, span.name)]
     # Failed spans come first, so that the limit drops the terms of the others.
-    terms = dict.fromkeys(
-        term
-        for span in sorted(spans, key=lambda span: not span.error)
-        for term in _terms(span.name, span.service, span.error, span.fields, span.events)
-    )
+    terms = []
+    for span in sorted(spans, key=lambda span: not span.error):
+        terms += _terms(span.name, span.service, span.error, span.fields, span.events)
     return TraceDigest(
         id=spans[0].trace,
         outline=_outline(spans),
-        services=tuple(dict.fromkeys(services)),
-        durations=durations,
-        terms=_join(terms)[: limits.TRACE_TERMS_LENGTH],
+        services=_distinct_names(services),
+        durations=_longest_durations(spans),
+        terms=_join(dict.fromkeys(terms))[: limits.TRACE_TERMS_LENGTH],
         span_ids=END.join(span.id for span in spans),
         stored=len(spans) if is_stored else 0,
     )
+
+
+def _distinct_names(names: Iterable[str]) -> tuple[str, ...]:
+    return tuple(name for name in dict.fromkeys(names) if name)
+
+
+def _longest_durations(spans: Sequence[Span]) -> dict[str, float]:
+    """Return the duration of the longest span for each `NODE`, and for each `SERVICE@NODE`."""
+    durations: dict[str, float] = {}
+    for span in spans:
+        # An attempt is recorded by the caller, but it also measures the node that was called.
+        target = str(span.fields.get("node")) if span.kind == "attempt" else span.node
+        keys = [span.node, target, *(f"{service}@{target}" for service in _served(span))]
+        for key in keys:
+            durations[key] = max(span.duration, durations.get(key, 0.0))
+    return durations
 
 
 def _callee(kind: str, name: str) -> str:
@@ -94,29 +133,47 @@ def _join(terms: Iterable[str]) -> str:
 
 
 def _outline(spans: Sequence[Span]) -> list[Span]:
-    """Return the spans that determine a trace's summary, without their details."""
+    """Return the spans that determine a trace's summary, without their details.
+
+    Each span comes with its ancestors, so that `span_tree` arranges it as in the full trace.
+    """
     by_id = {span.id: span for span in spans}
+    outline: dict[str, Span] = {}
+    for span in _decisive_spans(spans):
+        ancestor: Span | None = span
+        while ancestor is not None and ancestor.id not in outline:
+            outline[ancestor.id] = _without_details(ancestor, is_top=ancestor.parent not in by_id)
+            ancestor = by_id.get(ancestor.parent)
+    return list(outline.values())
+
+
+def _decisive_spans(spans: Sequence[Span]) -> list[Span]:
+    """Return the root span, followed by those that determine the trace's status and time."""
+    ids = {span.id for span in spans}
+    tops = [span for span in spans if span.parent not in ids]
+    decisive = [min(tops or spans, key=_root_order)]
+    if any(span.error for span in spans):
+        # Successful HTTP requests are needed too, because they show that a failure was retried.
+        decisive += [span for span in spans if span.error or span.kind == SERVER]
     deliveries = [span for span in spans if span.is_event_handler]
-    has_errors = any(span.error for span in spans)
-    tops = [span for span in spans if span.parent not in by_id]
-    needed = [span for span in spans if span.error or span.kind == SERVER] if has_errors else []
-    needed += sorted(deliveries, key=lambda span: span.time)[-1:]
-    chosen: dict[str, Span] = {}
-    each: Span | None
-    for each in (min(tops or spans, key=_root_order), *needed):
-        while each is not None and each.id not in chosen:
-            chosen[each.id] = replace(
-                each,
-                error=each.error[:ERROR_LENGTH] if each.parent in by_id else each.error,
-                fields={key: each.fields[key] for key in (EVENT_ID, "path") if key in each.fields},
-                events=[],
-                traceback=_innermost_frame(each.traceback),
-            )
-            each = by_id.get(each.parent)
-    return list(chosen.values())
+    if deliveries:
+        deliveries.sort(key=lambda span: span.time)
+        decisive.append(deliveries[-1])
+    return decisive
+
+
+def _without_details(span: Span, *, is_top: bool) -> Span:
+    return replace(
+        span,
+        error=span.error if is_top else span.error[:ERROR_LENGTH],
+        fields={key: span.fields[key] for key in (EVENT_ID, "path") if key in span.fields},
+        events=[],
+        traceback=_innermost_frame(span.traceback),
+    )
 
 
 def _root_order(span: Span) -> tuple[bool, float]:
+    """Rank a true root before a span whose parent is merely missing, and then by start time."""
     return bool(span.parent), span.time
 
 
@@ -126,14 +183,16 @@ def _innermost_frame(traceback: str) -> str:
 
 def merge_digests(digests: Sequence[TraceDigest]) -> TraceDigest:
     """Combine what several nodes know about one trace."""
+    # The first digest to mention a span wins, so start with the most complete stored one.
     digests = sorted(digests, key=lambda digest: digest.stored, reverse=True)
+    is_stored = digests[0].stored > 0
     outline: dict[tuple[str, str], Span] = {}
     durations: dict[str, float] = {}
     for digest in digests:
         # An untrusted client must not be able to replace the root span of a stored trace.
-        has_root = bool(digests[0].stored) and any(not span.parent for span in outline.values())
+        has_stored_root = is_stored and any(not span.parent for span in outline.values())
         for span in digest.outline:
-            if span.parent or not has_root:
+            if span.parent or not has_stored_root:
                 outline.setdefault((span.node, span.id), span)
         for node, duration in digest.durations.items():
             durations[node] = max(duration, durations.get(node, 0.0))
@@ -152,19 +211,29 @@ def summarize(digest: TraceDigest) -> TraceSummary | None:
     if not rows:
         return None
     top = min((row for row in rows if not row.depth), key=lambda row: _root_order(row.span))
-    root, cause = top.span, find_cause(rows)
+    root = top.span
+    cause = find_cause(rows)
     if cause is None and root.kind in NON_REQUEST_KINDS:
         return None
+
+    status: SpanStatus = top.status
+    error = root.error
+    if cause is not None and status != "failed":
+        # A span failed without failing the root, as an event handler does.
+        status = "failed"
+        error = cause.error
+    # A trace counts as recent for as long as its events are being handled.
+    delivery_times = [span.time for span in digest.outline if span.is_event_handler]
     return TraceSummary(
         id=digest.id,
         name=root.name,
         service=root.service,
         node=root.node,
-        time=max([root.time, *(span.time for span in digest.outline if span.is_event_handler)]),
+        time=max([root.time, *delivery_times]),
         duration=root.duration,
-        status=top.status if cause is None else "failed",
-        error=root.error if cause is None or top.status == "failed" else cause.error,
-        services=tuple(name for name in dict.fromkeys([root.service, *digest.services]) if name),
+        status=status,
+        error=error,
+        services=_distinct_names([root.service, *digest.services]),
         spans=digest.stored,
     )
 
@@ -185,11 +254,11 @@ def _contains(terms: str, needle: str) -> bool:
 
 
 def _has_text(digest: TraceDigest, needle: str) -> bool:
-    return (
-        _contains(digest.terms, needle)
-        or (len(needle) >= PREFIX_MIN and digest.id.startswith(needle))
-        or (len(needle) == SPAN_ID_LENGTH and needle in digest.span_ids)
-    )
+    if _contains(digest.terms, needle):
+        return True
+    if len(needle) >= PREFIX_MIN and digest.id.startswith(needle):
+        return True
+    return len(needle) == SPAN_ID_LENGTH and needle in digest.span_ids
 
 
 def _check(query: TraceQuery, digest: TraceDigest, summary: TraceSummary) -> list[bool]:
@@ -199,6 +268,7 @@ def _check(query: TraceQuery, digest: TraceDigest, summary: TraceSummary) -> lis
         results.append(summary.status == "failed")
     if query.node:
         key = f"{query.service}@{query.node}" if query.service and query.slower else query.node
+        # Without `slower`, which is then 0, this checks only that the node took part.
         results.append(digest.durations.get(key, -1.0) >= query.slower)
     elif query.slower:
         results.append(any(took >= query.slower for took in digest.durations.values()))
@@ -207,41 +277,45 @@ def _check(query: TraceQuery, digest: TraceDigest, summary: TraceSummary) -> lis
     return results
 
 
-def _span_filters(
-    query: TraceQuery, recorder: SpanRecorder
-) -> list[Callable[[RecordedSpan], bool]]:
+def _span_filters(query: TraceQuery, recorder: SpanRecorder) -> list[_SpanFilter]:
     """Return the counterparts of `_check` for buffered spans, which are too many to convert."""
-
-    def has_text(needle: str) -> Callable[[RecordedSpan], bool]:
-        is_id = len(needle) >= PREFIX_MIN and not needle.strip("0123456789abcdef")
-        span_id = int(needle, 16) if is_id and len(needle) == SPAN_ID_LENGTH else -1
-
-        def accept(span: RecordedSpan) -> bool:
-            terms = _terms(span.name, recorder.service, span.error, span.fields, span.events)
-            return _contains(_join(terms), needle) or (
-                is_id
-                and (
-                    span.trace.id.hex().startswith(needle)
-                    or 0 <= span_id - span.id <= len(span.attempts) + 1
-                )
-            )
-
-        return accept
-
-    def is_slow_on_node(span: RecordedSpan) -> bool:
-        return span.duration >= query.slower and (
-            query.node in ("", recorder.node, span.node)
-            or any(attempt.node == query.node for attempt in span.attempts)
-        )
-
-    filters = [has_text(needle) for needle in _needles(query)]
+    filters = [_text_filter(needle, recorder.service) for needle in _needles(query)]
     if query.failed:
         filters.append(lambda span: span.is_failure)
     if query.node or query.slower:
-        filters.append(is_slow_on_node)
+        filters.append(partial(_is_slow_on_node, query, recorder.node))
     if query.service:
-        filters.append(lambda s: query.service in (recorder.service, _callee(s.kind, s.name)))
+        filters.append(partial(_involves_service, query.service, recorder.service))
     return filters
+
+
+def _text_filter(needle: str, own_service: str) -> _SpanFilter:
+    """Return the counterpart of `_has_text` for buffered spans."""
+    may_be_id = len(needle) >= PREFIX_MIN and not needle.strip("0123456789abcdef")
+    span_id = int(needle, 16) if may_be_id and len(needle) == SPAN_ID_LENGTH else None
+
+    def has_text(span: RecordedSpan) -> bool:
+        terms = _terms(span.name, own_service, span.error, span.fields, span.events)
+        if _contains(_join(terms), needle):
+            return True
+        if may_be_id and span.trace.id.hex().startswith(needle):
+            return True
+        # A call's attempts aren't buffered separately, and have the IDs that follow the call's.
+        return span_id is not None and span.id <= span_id <= span.id + len(span.attempts) + 1
+
+    return has_text
+
+
+def _is_slow_on_node(query: TraceQuery, own_node: str, span: RecordedSpan) -> bool:
+    if span.duration < query.slower:
+        return False
+    if query.node in ("", own_node, span.node):
+        return True
+    return any(attempt.node == query.node for attempt in span.attempts)
+
+
+def _involves_service(service: str, own_service: str, span: RecordedSpan) -> bool:
+    return service in (own_service, _callee(span.kind, span.name))
 
 
 def match(query: TraceQuery, digests: Sequence[TraceDigest]) -> TraceSummary | None:
@@ -264,7 +338,7 @@ class TraceIndex:
     """
 
     def __init__(self) -> None:
-        self.entries: dict[str, tuple[TraceDigest, TraceSummary]] = {}
+        self.entries: dict[str, IndexedTrace] = {}
         self._kinds: dict[tuple[str, ...], dict[str, int]] = {}
         """The IDs and encoded sizes of the traces that failed in the same way, oldest first."""
         self._size = 0
@@ -273,10 +347,14 @@ class TraceIndex:
         """Add or replace a trace, and drop those that started before the Unix time `oldest`."""
         self.remove(digest.id)
         if summary := summarize(digest):
-            self.entries[digest.id] = digest, summary
-            size = self._kinds.setdefault(_kind_of(digest), {})[digest.id] = len(encode(digest))
+            size = len(encode(digest))
+            self.entries[digest.id] = IndexedTrace(digest, summary)
+            self._kinds.setdefault(_kind_of(digest), {})[digest.id] = size
             self._size += size
-        while self.entries and (first := next(iter(self.entries.values()))[1]).time < oldest:
+        while self.entries:
+            first = next(iter(self.entries.values())).summary
+            if first.time >= oldest:
+                break
             self.remove(first.id)
         while len(self.entries) > limits.TRACE_INDEX_SIZE or self._size > limits.TRACE_INDEX_BYTES:
             most_common = max(self._kinds.values(), key=len)
@@ -284,24 +362,25 @@ class TraceIndex:
 
     def remove(self, id: str) -> None:
         if id in self.entries:
-            kind = _kind_of(self.entries.pop(id)[0])
+            kind = _kind_of(self.entries.pop(id).digest)
             self._size -= self._kinds[kind].pop(id)
             if not self._kinds[kind]:
                 del self._kinds[kind]
 
     def backfill(self) -> Iterator[TraceDigest]:
         """Yield the digests to send to a new node: the newest of each kind in turn."""
-        turns = zip_longest(*(reversed(ids.items()) for ids in self._kinds.values()))
+        newest_first = [reversed(sizes.items()) for sizes in self._kinds.values()]
+        # `zip_longest` pads the kinds that have run out with None.
+        interleaved = filter(None, chain.from_iterable(zip_longest(*newest_first)))
         room = limits.FRAME_MAX
-        for id, size in islice(
-            (entry for turn in turns for entry in turn if entry), limits.TRACE_INDEX_BACKFILL
-        ):
+        for id, size in islice(interleaved, limits.TRACE_INDEX_BACKFILL):
             if size <= room:
                 room -= size
-                yield self.entries[id][0]
+                yield self.entries[id].digest
 
 
 def _kind_of(digest: TraceDigest) -> tuple[str, ...]:
+    """Return a key that is equal for the traces that failed in the same way, or didn't fail."""
     cause = find_cause(span_tree(digest.outline))
     if cause is None:
         return ()
@@ -310,40 +389,63 @@ def _kind_of(digest: TraceDigest) -> tuple[str, ...]:
     return name, cause.error.partition(":")[0], cause.traceback
 
 
-def propose(
-    query: TraceQuery, recorder: SpanRecorder, index: TraceIndex
-) -> list[tuple[str, float, bool]]:
-    """Return a node's candidates: each one's ID, time, and whether it passes all filters locally.
+def propose(query: TraceQuery, recorder: SpanRecorder, index: TraceIndex) -> list[TraceCandidate]:
+    """Return a node's candidates, which pass at least the most selective filter.
 
-    A trace that passes only the most selective filter may pass the others on other nodes.
+    A trace that passes only that filter may pass the others on other nodes. Each group of
+    candidates has a limit of its own, so that doubtful ones can't crowd out certain ones.
     """
-    filters = _span_filters(query, recorder)
-    stored = [
-        (id, summary.time, all(results))
-        for id, (digest, summary) in index.entries.items()
-        if query.since <= summary.time <= query.until
-        and all((results := _check(query, digest, summary))[:1])
-    ]
-    spans = recorder.spans
-    first, *others = filters or [_starts_request]
-    # The usual search can stop long before the end of the buffer.
-    count = 2 * limits.TRACE_RESULTS_MAX if not others and query.until == inf else inf
-    matching = _of_first_traces(
-        (s for s in reversed(spans) if not s.trace.is_internal and first(s)), count
-    )
-    times = {span.trace.id: span.started + span.trace.clock_offset for span in matching}
-    complete = set(times)
-    for accept in others:
-        complete = {s.trace.id for s in spans if s.trace.id in complete and accept(s)}
-    buffered = [(id.hex(), at, id in complete) for id, at in times.items() if at >= query.since]
-    groups = (
-        *([each for each in stored if each[2] is w] for w in (True, False)),
-        *([c for c in buffered if c[2] is w and c[1] <= query.until] for w in (True, False)),
-    )
-    newest = [sorted(group, key=lambda each: -each[1]) for group in groups]
+    stored = _stored_candidates(query, index)
+    buffered = _buffered_candidates(query, recorder)
+    in_time = [candidate for candidate in buffered if candidate.time <= query.until]
     # A trace may have started before `until` even though the matching span didn't.
-    late = sorted((each for each in buffered if each[1] > query.until), key=lambda each: each[1])
-    return [each for group in (*newest, late) for each in group[: limits.TRACE_RESULTS_MAX]]
+    late = [candidate for candidate in buffered if candidate.time > query.until]
+
+    proposals = []
+    for candidates in (stored, in_time):
+        candidates.sort(key=lambda candidate: candidate.time, reverse=True)
+        complete = [candidate for candidate in candidates if candidate.is_complete]
+        incomplete = [candidate for candidate in candidates if not candidate.is_complete]
+        proposals += complete[: limits.TRACE_RESULTS_MAX]
+        proposals += incomplete[: limits.TRACE_RESULTS_MAX]
+    late.sort(key=lambda candidate: candidate.time)
+    return proposals + late[: limits.TRACE_RESULTS_MAX]
+
+
+def _stored_candidates(query: TraceQuery, index: TraceIndex) -> list[TraceCandidate]:
+    candidates = []
+    for id, (digest, summary) in index.entries.items():
+        if not query.since <= summary.time <= query.until:
+            continue
+        passes = _check(query, digest, summary)
+        if not passes or passes[0]:
+            candidates.append(TraceCandidate(id, summary.time, is_complete=all(passes)))
+    return candidates
+
+
+def _buffered_candidates(query: TraceQuery, recorder: SpanRecorder) -> list[TraceCandidate]:
+    """Return the buffered traces, each with the time of its newest span that matches."""
+    spans = recorder.spans
+    most_selective, *other_filters = _span_filters(query, recorder) or [_starts_request]
+    # The usual search can stop long before the end of the buffer.
+    can_stop_early = not other_filters and query.until == inf
+    count = 2 * limits.TRACE_RESULTS_MAX if can_stop_early else inf
+    matching = (
+        span for span in reversed(spans) if not span.trace.is_internal and most_selective(span)
+    )
+    times = {
+        span.trace.id: span.started + span.trace.clock_offset
+        for span in _of_first_traces(matching, count)
+    }
+    # Each of the other filters may match a different span of the trace.
+    complete = set(times)
+    for accept in other_filters:
+        complete = {span.trace.id for span in spans if span.trace.id in complete and accept(span)}
+    return [
+        TraceCandidate(id.hex(), time, is_complete=id in complete)
+        for id, time in times.items()
+        if time >= query.since
+    ]
 
 
 def _of_first_traces(spans: Iterable[RecordedSpan], count: float) -> Iterator[RecordedSpan]:
@@ -359,19 +461,26 @@ def _of_first_traces(spans: Iterable[RecordedSpan], count: float) -> Iterator[Re
 
 def _starts_request(span: RecordedSpan) -> bool:
     """Return whether a span is the first one of its request, as far as this cluster can know."""
-    return span.parent == span.trace.parent and (
-        not span.parent or span.kind != "handler" or EVENT_ID in span.fields
-    )
+    if span.parent != span.trace.parent:
+        return False  # Its parent is another span of this process.
+    # The parent of a call's handler is the caller's span, which is also in this cluster.
+    is_called = span.kind == "handler" and EVENT_ID not in span.fields
+    return not span.parent or not is_called
 
 
 def rank_candidates(proposals: Iterable[Iterable[tuple[str, float, bool]]]) -> list[str]:
     """Return the IDs of the candidates that are worth examining, newest first."""
-    best: dict[str, tuple[bool, float]] = {}
+
+    def rank(candidate: TraceCandidate) -> tuple[bool, float]:
+        return candidate.is_complete, candidate.time
+
+    best: dict[str, TraceCandidate] = {}
     for candidates in proposals:
-        for id, time, is_complete in islice(candidates, limits.TRACE_CANDIDATES_MAX):
-            best[id] = max((is_complete, time), best.get(id, (is_complete, time)))
-    chosen = sorted(best, key=best.__getitem__, reverse=True)[: limits.TRACE_CANDIDATES_MAX]
-    return sorted(chosen, key=lambda each: best[each][1], reverse=True)
+        for candidate in map(TraceCandidate._make, islice(candidates, limits.TRACE_CANDIDATES_MAX)):
+            best[candidate.id] = max(candidate, best.get(candidate.id, candidate), key=rank)
+    chosen = sorted(best.values(), key=rank, reverse=True)[: limits.TRACE_CANDIDATES_MAX]
+    chosen.sort(key=lambda candidate: candidate.time, reverse=True)
+    return [candidate.id for candidate in chosen]
 
 
 def describe(
@@ -381,9 +490,12 @@ def describe(
     buffered: dict[str, list[Span]] = {}
     for span in recorder.read(ids, limits.SPANS_MAX):
         buffered.setdefault(span.trace, []).append(span)
-    stored = [index.entries[id][0] for id in ids if id in index.entries]
+    digests = [index.entries[id].digest for id in ids if id in index.entries]
+    digests += map(digest_of, buffered.values())
+
     needles = _needles(query)
-    return [
-        replace(each, terms=END.join(n for n in needles if _has_text(each, n)), span_ids="")
-        for each in (*stored, *map(digest_of, buffered.values()))
-    ]
+    described = []
+    for digest in digests:
+        matched = [needle for needle in needles if _has_text(digest, needle)]
+        described.append(replace(digest, terms=END.join(matched), span_ids=""))
+    return described

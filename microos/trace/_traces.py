@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 
 import msgspec
 from msgspec.structs import replace
@@ -70,8 +71,11 @@ MATCH_ENDPOINT = "microos.traces.match"
 FORGET = "microos.traces.forget"
 """The internal endpoint that deletes a trace from a node's memory."""
 
-READ, DELETE = "microos.traces.read", "microos.traces.delete"
-"""The internal endpoints on which a member reads or deletes a trace for an untrusted client."""
+READ = "microos.traces.read"
+"""The internal endpoint on which a member reads a trace for an untrusted client."""
+
+DELETE = "microos.traces.delete"
+"""The internal endpoint on which a member deletes a trace for an untrusted client."""
 
 READ_SCOPE = "microos:trace:read"
 
@@ -185,15 +189,17 @@ class Traces(Handle):
         """The stored traces."""
         self._index = TraceIndex()
         self._seed = seed_of(BUCKET)
-        self._recorder.node, self._recorder.service = name, service
+        self._recorder.node = name
+        self._recorder.service = service
         self._due: dict[str, float] = {}
         """Maps the IDs of traces that this node must store to the time at which to store them."""
-        self._sent: dict[str, list[Span]] = {}
+        self._received: dict[str, list[Span]] = {}
         """Spans received from other nodes, keyed by trace ID."""
         self._outbox = _TraceOutbox(kernel, self._owners_of)
         self._is_leaving = False
         self._exporters = exporters
         """Exporters that receive every trace that this node stores."""
+
         self._spans_query = ClusterQuery[list[Span]](
             kernel,
             SPANS,
@@ -216,8 +222,9 @@ class Traces(Handle):
             attribute=self._attribute_digests,
         )
         self._match_query = ClusterQuery[list[str]](
-            kernel, MATCH_ENDPOINT, self._serve_match, list[TraceId], "trace", READ_SCOPE
+            kernel, MATCH_ENDPOINT, self._handle_match, list[TraceId], "trace", READ_SCOPE
         )
+
         if not kernel.settings.client:
             kernel.gateway.serve(KEEP, self._store_for_client)
             kernel.gateway.serve(READ, self._read_for_client)
@@ -254,15 +261,16 @@ class Traces(Handle):
         _check_id(id)
         self._spans_query.authorize()
         if self._kernel.local.is_untrusted:
+            # The member spends up to `timeout` on each of the two steps below.
             response = await ask_member(
                 self._kernel, READ, encode(id), 2 * timeout + GATEWAY_MARGIN
             )
             return _decode_trace(response)
         with self._recorder.span(INTERNAL, "read"):
             spans, missing = await self._collect([id], timeout)
-            with on_behalf_of(None):
+            with on_behalf_of(None):  # The caller needs no access to the bucket itself.
                 stored = await self._bucket.get(id, timeout=timeout) or []
-        return Trace(id, _merge_spans(stored, (s for s in spans if s.trace == id)), missing)
+        return Trace(id, _merge_spans(stored, _spans_of(id, spans)), missing)
 
     async def search(
         self,
@@ -309,22 +317,38 @@ class Traces(Handle):
         query = TraceQuery(service, node, text, failed, slower, since, until)
         proposals, missing = await self._search_query.ask(encode(query), timeout)
         candidates = rank_candidates(proposals.values())
-        found: list[TraceSummary] = []
+        matches: list[TraceSummary] = []
         # Candidates are only roughly in order, because nodes report the time of the matching span.
-        size = limit + CANDIDATES_EXTRA
-        while candidates and len(found) < limit:
-            batch, candidates, size = candidates[:size], candidates[size:], 2 * size
-            nodes = {m.node_id for m in self._kernel.members.all() if m.name not in missing}
-            body = encode((query, batch))
-            responses, silent = await self._describe_query.ask(body, timeout, nodes=nodes)
+        batch_size = limit + CANDIDATES_EXTRA
+        while candidates and len(matches) < limit:
+            batch = candidates[:batch_size]
+            del candidates[:batch_size]
+            batch_size *= 2
+            summaries, silent = await self._examine(query, batch, missing, timeout)
+            matches += summaries
             missing = tuple(sorted({*missing, *silent}))
-            digests: dict[str, list[TraceDigest]] = {id: [] for id in batch}
-            for name in sorted(responses):
-                for digest in responses[name]:
-                    digests.get(digest.id, []).append(digest)
-            found += filter(None, (match(query, each) for each in digests.values() if each))
-        found.sort(key=lambda trace: trace.time, reverse=True)
-        return TraceSearchResult(found[:limit], missing)
+        matches.sort(key=lambda trace: trace.time, reverse=True)
+        return TraceSearchResult(matches[:limit], missing)
+
+    async def _examine(
+        self, query: TraceQuery, ids: list[str], missing: Collection[str], timeout: float
+    ) -> tuple[list[TraceSummary], tuple[str, ...]]:
+        """Return the candidates that match a query, and the nodes that didn't respond.
+
+        Args:
+            missing: The nodes that have timed out before, and aren't worth waiting for again.
+        """
+        members = self._kernel.members.all()
+        nodes = {member.node_id for member in members if member.name not in missing}
+        body = encode((query, ids))
+        responses, silent = await self._describe_query.ask(body, timeout, nodes=nodes)
+        digests_by_id: dict[str, list[TraceDigest]] = {id: [] for id in ids}
+        for name in sorted(responses):
+            for digest in responses[name]:
+                if digest.id in digests_by_id:
+                    digests_by_id[digest.id].append(digest)
+        summaries = [match(query, digests) for digests in digests_by_id.values() if digests]
+        return [summary for summary in summaries if summary is not None], silent
 
     async def delete(self, id: str, *, timeout: float = 5.0) -> None:
         """Delete a trace from the KV store and from the memory of every node.
@@ -359,10 +383,10 @@ class Traces(Handle):
         self._recorder.forget(id)
         return encode(None)
 
-    async def _serve_match(self, call: IncomingCall) -> bytes:
+    async def _handle_match(self, call: IncomingCall) -> bytes:
         prefix = _decode_prefix(call.body)
-        known = sorted({*self._index.entries, *self._recorder.trace_ids()})
-        return encode([id for id in known if id.startswith(prefix)][: limits.TRACE_RESULTS_MAX])
+        ids = sorted({*self._index.entries, *self._recorder.trace_ids()})
+        return encode([id for id in ids if id.startswith(prefix)][: limits.TRACE_RESULTS_MAX])
 
     async def _collect(self, ids: list[str], timeout: float) -> tuple[list[Span], tuple[str, ...]]:
         responses, missing = await self._spans_query.collect(encode(ids), timeout)
@@ -395,23 +419,25 @@ class Traces(Handle):
         """Accept a client's own spans, which needs no scope."""
         client = calling_client(self._kernel, call)
         for id, spans in _decode_keep(call.body).items():
-            self._schedule(id, self._attribute([s for s in spans if s.trace == id], client))
+            self._schedule(id, self._attribute(_spans_of(id, spans), client))
         return b""
 
-    def _attribute(self, found: list[Span], client: GossipMember) -> list[Span]:
+    def _attribute(self, spans: list[Span], client: GossipMember) -> list[Span]:
         """Label spans with the client's real name, and a service that it may run."""
-        may_run = partial(self._kernel.members.may_announce, client.node_id)
-        return [
-            replace(each, node=client.name, service=each.service if may_run(each.service) else "")
-            for each in found
-        ]
+        attributed = []
+        for span in spans:
+            may_run = self._kernel.members.may_announce(client.node_id, span.service)
+            service = span.service if may_run else ""
+            attributed.append(replace(span, node=client.name, service=service))
+        return attributed
 
     def _attribute_digests(
-        self, found: list[TraceDigest], client: GossipMember
+        self, digests: list[TraceDigest], client: GossipMember
     ) -> list[TraceDigest]:
         # A span count would mark the digest as that of a stored trace, which takes precedence.
         return [
-            replace(each, outline=self._attribute(each.outline, client), stored=0) for each in found
+            replace(digest, outline=self._attribute(digest.outline, client), stored=0)
+            for digest in digests
         ]
 
     # Storing.
@@ -424,15 +450,16 @@ class Traces(Handle):
 
     async def _store_retained(self) -> None:
         """Once a second, forward retained traces to their replica owners and store due traces."""
-        has_index = self._kernel.settings.client  # It holds no replicas, so it indexes no traces.
+        # A client holds no replicas, so it indexes no traces.
+        needs_backfill = not self._kernel.settings.client
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             self._recorder.synchronize()
             self._kernel.runtime.counters["traces.dropped"] = self._recorder.dropped
             try:
-                if not has_index and self._is_in_ring():
+                if needs_backfill and self._is_in_ring():
                     await self._backfill_index()
-                    has_index = True
+                    needs_backfill = False
                 self._outbox.send()
                 now = self._clock.now()
                 due = [id for id, at in self._due.items() if at <= now]
@@ -442,19 +469,21 @@ class Traces(Handle):
                 self._kernel.telemetry.internal_error("traces", error)
 
     def _is_in_ring(self) -> bool:
-        members = self._kernel.ring.current()[0].members
-        return any(member.node_id == self._kernel.node_id for member in members)
+        ring, _ = self._kernel.ring.current()
+        return any(member.node_id == self._kernel.node_id for member in ring.members)
 
     def _owners_of(self, trace: str) -> list[NodeId]:
         """Return a trace's live replica owners, the first of which stores the trace."""
-        owners = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
-        alive = {m.node_id for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
+        ring, _ = self._kernel.ring.current()
+        owners = ring.current(slot_of(self._seed, trace.encode()))
+        members = self._kernel.members.all()
+        alive = {member.node_id for member in members if member.state is MemberState.ALIVE}
         return [owner.node_id for owner in owners if owner.node_id in alive]
 
     async def _leave(self) -> None:
         """Hand all traces that aren't stored yet to other replica owners before the node leaves."""
         self._is_leaving = True
-        await self._outbox.hand_over(self._sent)
+        await self._outbox.hand_over(self._received)
 
     def _handle_store(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         for id, spans in _decode_keep(body).items():
@@ -466,44 +495,54 @@ class Traces(Handle):
             raise UnavailableError("this node is shutting down; send the trace to another owner")
         if id in self._due or len(self._due) < limits.TRACES_WAITING:
             self._due.setdefault(id, self._clock.now() + SETTLE_DELAY)
-            sent = self._sent.setdefault(id, [])
-            sent.extend(spans[: max(0, limits.TRACE_SPANS_MAX - len(sent))])
+            received = self._received.setdefault(id, [])
+            room = max(0, limits.TRACE_SPANS_MAX - len(received))
+            received.extend(spans[:room])
 
     async def _backfill_index(self) -> None:
         """Rebuild the in-memory search index after a restart by querying the other nodes."""
         members = {member.node_id for member in self._kernel.members.all() if not member.is_client}
         responses, _ = await self._describe_query.collect(encode(None), TIMEOUT, nodes=members)
-        stored = [
-            each for found in responses.values() for each in found if each.stored and each.outline
-        ]
+        stored = []
+        for digests in responses.values():
+            stored += [digest for digest in digests if digest.stored and digest.outline]
+        # The index expires traces in the order in which they were added.
         for digest in sorted(stored, key=lambda digest: digest.outline[0].time):
-            known = self._index.entries.get(digest.id)
-            if known is None or known[0].stored < digest.stored:
+            indexed = self._index.entries.get(digest.id)
+            if indexed is None or indexed.digest.stored < digest.stored:
                 self._index.add(digest, self._clock.wall() - self._ttl)
 
     async def _store(self, ids: list[str]) -> None:
         """Collect the spans of these traces from all nodes and store them."""
+        # Do this before the first checkpoint, so that spans which arrive from now on make their
+        # trace due again.
         for id in ids:
             del self._due[id]
-        found, _ = await self._collect(ids, TIMEOUT)
+        collected, _ = await self._collect(ids, TIMEOUT)
         for id in ids:
-            # The spans stay in `_sent` until they are stored, so that `_leave` can hand them over.
-            spans = _merge_spans(self._sent[id], (span for span in found if span.trace == id))
-            try:
-                stored = await self._bucket.get(id) or []
-                merged = _trim_spans(_merge_spans(stored, spans))
-                if merged:
-                    await self._bucket.put(id, merged)
-            except MicroosError:
-                self._schedule_retry(id, spans)
-                continue
-            if id not in self._due:
-                del self._sent[id]
+            await self._store_trace(id, _merge_spans(self._received[id], _spans_of(id, collected)))
+
+    async def _store_trace(self, id: str, spans: list[Span]) -> None:
+        """Add spans to whatever is already stored of their trace, and index and export them."""
+        try:
+            stored = await self._bucket.get(id) or []
+            merged = _trim_spans(_merge_spans(stored, spans))
             if merged:
-                self._announce(digest_of(merged, is_stored=True))
-                known = {(span.node, span.id) for span in stored}
-                for exporter in self._exporters:
-                    exporter.put([span for span in merged if (span.node, span.id) not in known])
+                await self._bucket.put(id, merged)
+        except MicroosError:
+            self._schedule_retry(id, spans)
+            return
+        # The spans stay in `_received` until they are stored, so that `_leave` can hand them over.
+        # If the trace is due again, more have arrived in the meantime.
+        if id not in self._due:
+            del self._received[id]
+        if not merged:
+            return
+        self._announce(digest_of(merged, is_stored=True))
+        # The spans that were stored earlier have already been exported.
+        exported = {(span.node, span.id) for span in stored}
+        for exporter in self._exporters:
+            exporter.put([span for span in merged if (span.node, span.id) not in exported])
 
     def _schedule_retry(self, id: str, spans: list[Span]) -> None:
         """Schedule another attempt to store a trace, or drop it if `RETRY_WINDOW` has elapsed."""
@@ -511,10 +550,10 @@ class Traces(Handle):
         if self._clock.wall() > newest + RETRY_WINDOW:
             self._kernel.runtime.counters["traces.lost"] += 1
             if id not in self._due:
-                del self._sent[id]
+                del self._received[id]
         else:
             self._due[id] = self._clock.now() + RETRY_DELAY
-            self._sent[id] = _merge_spans(self._sent[id], spans)
+            self._received[id] = _merge_spans(self._received[id], spans)
 
     def _announce(self, trace: TraceDigest) -> None:
         """Add a stored trace to the search index of each of its replica owners."""
@@ -555,6 +594,7 @@ class _TraceOutbox:
         for id in traces:
             if owners := [owner for owner in self._owners_of(id) if owner not in excluded]:
                 by_owner.setdefault(owners[0], []).append(id)
+        # A trace is at most as large as a KV value. Leave room for one more, for the overhead.
         size = limits.RPC_BODY_MAX // limits.KV_VALUE_MAX - 1
         for node_id, ids in by_owner.items():
             for begin in range(0, len(ids), size):
@@ -571,18 +611,20 @@ class _TraceOutbox:
     def _on_sent(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
         if not isinstance(outcome, MicroosError):
             for id, spans in traces.items():
+                # If the list has been replaced, it has new spans, and must be sent again.
                 if self._unacknowledged.get(id) is spans:
                     del self._unacknowledged[id]
 
-    async def hand_over(self, others: dict[str, list[Span]]) -> None:
+    async def hand_over(self, received: dict[str, list[Span]]) -> None:
         """Send everything, along with the spans that this node received, to other owners."""
         self._take_retained()
-        traces = {
-            id: _trim_spans(_merge_spans(self._unacknowledged.get(id, ()), others.get(id, ())))
-            for id in self._unacknowledged | others
-        }
+        traces = {}
+        for id in self._unacknowledged | received:
+            spans = _merge_spans(self._unacknowledged.get(id, ()), received.get(id, ()))
+            traces[id] = _trim_spans(spans)
         excluded = {self._kernel.node_id}
         with self._kernel.quorum_check.until_cluster_gone():
+            # Regroup after each call, because a failure moves its traces on to their next owner.
             while batch := next(self._batches(traces, excluded), None):
                 node_id, sent = batch
                 try:
@@ -594,10 +636,14 @@ class _TraceOutbox:
                     traces = {id: spans for id, spans in traces.items() if id not in sent}
 
 
-def _merge_spans(stored: Iterable[Span], found: Iterable[Span]) -> list[Span]:
-    """Return the spans deduplicated and sorted by start time."""
+def _spans_of(trace_id: str, spans: Iterable[Span]) -> list[Span]:
+    return [span for span in spans if span.trace == trace_id]
+
+
+def _merge_spans(existing: Iterable[Span], added: Iterable[Span]) -> list[Span]:
+    """Return the spans sorted by start time. Of two duplicates, the existing one is kept."""
     # Include the node in the key, so that one node can't replace another's span by reusing its ID.
-    spans = {(span.node, span.id): span for span in (*found, *stored)}
+    spans = {(span.node, span.id): span for span in (*added, *existing)}
     return sorted(spans.values(), key=lambda span: span.time)
 
 
@@ -610,10 +656,12 @@ def _trim_spans(spans: list[Span]) -> list[Span]:
         by_node: dict[str, list[Span]] = {}
         for span in spans:
             by_node.setdefault(span.node, []).append(span)
-        largest = max(by_node.values(), key=lambda own: len(encode(own)))
+        largest = max(by_node.values(), key=lambda node_spans: len(encode(node_spans)))
+        # Halve that node's spans in place. Errors are the last to go, and roots come next.
         largest.sort(key=lambda span: (not span.error, bool(span.parent), span.time))
-        del largest[min(limits.TRACE_SPANS_MAX, len(largest) // 2) :]
-        spans = sorted((s for own in by_node.values() for s in own), key=lambda span: span.time)
+        keep = min(limits.TRACE_SPANS_MAX, len(largest) // 2)
+        del largest[keep:]
+        spans = sorted(chain.from_iterable(by_node.values()), key=lambda span: span.time)
     return spans
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,6 +38,16 @@ class SpanRow(msgspec.Struct, frozen=True):
     """
 
 
+class _PendingRow(NamedTuple):
+    """A span that `span_tree` has yet to visit, with what it inherits from its ancestors."""
+
+    span: Span
+    depth: int = 0
+    clock_offset: float = 0.0
+    """Seconds by which the clock of the span's node is ahead of that of the root span's node."""
+    is_superseded: bool = False
+
+
 def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     """Return the spans of a trace in depth-first order, each followed by its children.
 
@@ -47,50 +58,57 @@ def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     Args:
         spans: The spans of one trace, in any order, such as `Trace.spans`.
     """
-    known = {span.id: None for span in spans}
+    # A span whose parent is missing counts as a root, and roots are the children of "".
+    # Siblings are listed newest first, so that they come off the stack oldest first.
+    ids = {span.id for span in spans}
     children: dict[str, list[Span]] = {}
     for span in sorted(spans, key=lambda span: span.time, reverse=True):
-        children.setdefault(span.parent if span.parent in known else "", []).append(span)
-    first = min(children.get("", spans), key=lambda span: span.time, default=None)
+        parent_id = span.parent if span.parent in ids else ""
+        children.setdefault(parent_id, []).append(span)
+    roots = children.pop("", [])
+    trace_start = min((root.time for root in roots), default=0.0)
+
     rows: list[SpanRow] = []
-    # A stack of (span, depth, clock offset from the root span's node in seconds, is superseded).
-    todo = [(span, 0, 0.0, False) for span in children.pop("", ())]
-    while todo:
-        span, depth, offset, is_superseded = todo.pop()
-        assert first is not None
-        rows.append(
-            SpanRow(span, depth, span.time - offset - first.time, _status(span, is_superseded))
-        )
+    stack = [_PendingRow(root) for root in roots]
+    while stack:
+        span, depth, offset, is_superseded = stack.pop()
+        start = span.time - offset - trace_start
+        rows.append(SpanRow(span, depth, start, _status(span, is_superseded)))
+        # Removing the entry ensures that the loop ends even if span IDs are repeated.
         below = children.pop(span.id, [])
         retried = _superseded(span, below)
+        # An event is handled regardless of what becomes of the attempt that published it.
+        supersedes_all = is_superseded and span.kind != "publish"
         for child in below:
-            # An event is handled regardless of what becomes of the attempt that published it.
-            inherits = is_superseded and span.kind != "publish"
             child_offset = _clock_offset(child, span, offset)
-            todo.append((child, depth + 1, child_offset, inherits or child.id in retried))
+            is_child_superseded = supersedes_all or child.id in retried
+            stack.append(_PendingRow(child, depth + 1, child_offset, is_child_superseded))
     return rows
 
 
 def _superseded(parent: Span, newest_first: Sequence[Span]) -> set[str]:
     """Return the IDs of the children whose outcome a retry or a hedge has made irrelevant."""
     has_response = not parent.error or parent.rejected
-    found, served = set(), set()
+    superseded = set()
+    served = set()  # The HTTP requests that succeeded after the current child.
     for child in newest_first:
         if child.kind == "attempt" and child.error and has_response:
-            found.add(child.id)
+            superseded.add(child.id)
         elif child.kind == SERVER:  # HTTP clients retry without recording a span for each attempt.
             request = child.name, str(child.fields.get("path"))
             if not child.error:
                 served.add(request)
             elif request in served:
-                found.add(child.id)
-    return found
+                superseded.add(child.id)
+    return superseded
 
 
 def _status(span: Span, is_superseded: bool) -> SpanStatus:
     if span.failed:
         return "retried" if is_superseded else "failed"
-    return "rejected" if span.rejected else "cancelled" if span.error else "ok"
+    if span.rejected:
+        return "rejected"
+    return "cancelled" if span.error else "ok"
 
 
 def find_cause(rows: Sequence[SpanRow]) -> Span | None:
@@ -105,7 +123,8 @@ def find_cause(rows: Sequence[SpanRow]) -> Span | None:
     for row in failed:
         if row.span.parent in chain:
             chain[row.span.id] = row
-    return max(chain.values(), key=lambda r: (bool(r.span.traceback), r.depth, r.start)).span
+    cause = max(chain.values(), key=lambda row: (bool(row.span.traceback), row.depth, row.start))
+    return cause.span
 
 
 def _clock_offset(span: Span, parent: Span, parent_offset: float) -> float:
@@ -114,5 +133,6 @@ def _clock_offset(span: Span, parent: Span, parent_offset: float) -> float:
         return parent_offset
     begin = parent.time - parent_offset
     if begin <= span.time and span.time + span.duration <= begin + parent.duration:
-        return 0.0
+        return 0.0  # The span fits into its parent, so there is no sign of skew.
+    # Center the span within its parent.
     return span.time - begin - (parent.duration - span.duration) / 2

@@ -110,7 +110,8 @@ class TracedRequest(msgspec.Struct, eq=False):
 
     def record_status(self, status: int) -> None:
         span = self._span
-        self._status = span.fields["status"] = int(status)  # It may be an `HTTPStatus`.
+        self._status = int(status)  # It may be an `HTTPStatus`.
+        span.fields["status"] = self._status
         if status >= SERVER_ERROR and not span.is_failure:
             span.fail(f"status {status}")
             _record_handled_exception()  # Starlette's exception handlers respond in `except`.
@@ -124,16 +125,20 @@ class TracedRequest(msgspec.Struct, eq=False):
         span = self._span
         method = self._method
         route = route or _django_route(self._path)
+        # The label groups responses in the metrics, so unlike the span's name it never has a path.
         if route is None:
             span.name = safe_str(f"{method} {self._path}")[: limits.SPAN_NAME_LENGTH]
             label = f"{method} *"
         else:
-            span.name = label = f"{method} {route}"
+            label = f"{method} {route}"
+            span.name = label
         if method not in METHODS:  # Clients choose it, so it may not become a label unchecked.
             label = f"* {route or '*'}"
         span.__exit__(None, error, None)
         current_request.reset(self._token)
+
         status = self._status  # This is 0 if the client has abandoned the request.
+        # A failure counts as a server error even if a successful status has already been sent.
         if span.is_failure and not span.error.startswith("ClientDisconnect:"):
             status = max(status, SERVER_ERROR)
         requests = span.trace.recorder.requests
@@ -216,7 +221,8 @@ class AsgiTracingMiddleware:
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Handle a request inside a span."""
         if scope["type"] != "http":
-            with serving_request(scope) if scope["type"] == "websocket" else nullcontext():
+            context = serving_request(scope) if scope["type"] == "websocket" else nullcontext()
+            with context:
                 await self._app(scope, receive, send)
             return
         # Few requests have trace headers, so first look for any without a loop in Python.

@@ -237,6 +237,18 @@ async def test_discovery_accepts_only_sound_responses(
     assert [key.as_dict() for key in found.keys] == [good]
 
 
+async def test_an_https_issuer_cannot_refer_to_plain_http_even_on_loopback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    metadata = discovery.ProviderMetadata(ISSUER, "http://127.0.0.1/keys")
+    responses = iter([metadata, discovery._KeySetDocument([])])
+    monkeypatch.setattr(discovery, "TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(discovery, "_get_json", lambda *_: next(responses))
+
+    with pytest.raises(discovery.DiscoveryError, match="not an HTTPS URL"):
+        await discovery.discover(ISSUER, trio.CapacityLimiter(1))
+
+
 @pytest.mark.proc
 @pytest.mark.slow
 def test_a_provider_that_hangs_delays_neither_startup_nor_other_work(

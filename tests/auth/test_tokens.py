@@ -20,10 +20,11 @@ from hypothesis import strategies as st
 
 from microos._security.access import AuditContext
 from microos._security.keyring import Keyring
-from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount
+from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount, TokenStatus
 from microos.auth._state_machine import REVOCATION_RETENTION, AuthStateMachine
 from microos.auth._tokens import (
     TokenCodec,
+    UnconfirmedTokenError,
     _encode,
     _jwk,
     _private_key,
@@ -257,3 +258,35 @@ def test_a_token_is_checked_again_within_microseconds() -> None:
     print(f"cached token {cached * 1e6:.1f} us of 20 us, new token {first * 1e6:.0f} us of 500 us")
     assert cached < 200e-6
     assert first < 5e-3
+
+
+def test_a_bound_token_names_its_holder_and_is_revoked_with_the_original() -> None:
+    issuer = Issuer()
+    original = issuer.tokens.verify(issuer.token(id="t1"))
+
+    bound = issuer.tokens.sign_bound(
+        original, "n1", is_service=False, key=issuer.key, keyring=KEYRING
+    )
+
+    assert issuer.tokens.inspect(bound).holder == "n1"
+    # A verifier that ignores `cnf` must reject the token because of its audience.
+    assert part(bound.split(".")[1])["aud"] == "urn:microos:call"
+    issuer.state_machine.revoked["t1"] = 1
+    with pytest.raises(UnauthorizedError, match="it was revoked"):
+        issuer.tokens.inspect(bound)
+
+
+def test_an_untrusted_client_asks_a_member_only_about_authentic_tokens() -> None:
+    issuer = Issuer()
+    client = TokenCodec(issuer.state_machine, lambda: ISSUER, [], lambda: NOW, has_accounts=False)
+    token = issuer.token()
+
+    with pytest.raises(UnauthorizedError, match="not signed by this cluster"):
+        client.inspect(with_own_key(issuer))
+    with pytest.raises(UnconfirmedTokenError):
+        client.inspect(token)
+    client.confirm(token, issuer.state_machine.invalidated, TokenStatus())
+    assert client.inspect(token).name == "ann"
+    issuer.state_machine.invalidated += 1
+    with pytest.raises(UnconfirmedTokenError):
+        client.inspect(token)

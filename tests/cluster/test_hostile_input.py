@@ -249,7 +249,7 @@ def test_the_spans_of_a_trace_that_a_member_sends_are_bounded() -> None:
             deadline = cluster[1]._kernel.runtime.clock.now() + 1.0
             receiver = NodeId(cluster[0].id)
             await cluster[1]._kernel.calls.attempt(receiver, KEEP, body, deadline)
-        assert len(cluster[0].traces._sent[id]) == limits.TRACE_SPANS_MAX
+        assert len(cluster[0].traces._received[id]) == limits.TRACE_SPANS_MAX
 
     run_cluster(scenario, nodes=2)
 

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -167,3 +168,33 @@ def test_copying_from_a_mistyped_path_creates_no_file(tmp_path: Path) -> None:
         copy_database(f"sqlite:///{tmp_path}/shpo.db", f"sqlite:///{tmp_path}/copy.db")
 
     assert list(tmp_path.iterdir()) == []
+
+
+def test_versions_are_not_reused_by_a_new_record_or_while_the_clock_stands_still() -> None:
+    now = 1.0
+    with closing(SQLBackend("sqlite://", 1)) as backend:
+        database = Database("shop", backend, lambda: now)
+        first = database.write(SCHEMA, "o-1", "{}", "put", None, None)
+        second = database.write(SCHEMA, "o-1", "{}", "put", None, None)
+        database.delete(SCHEMA, "o-1", None)
+        now += 1
+        recreated = database.write(SCHEMA, "o-1", "{}", "put", None, None)
+
+    assert first < second < recreated
+
+
+def test_a_write_with_a_stale_version_changes_nothing() -> None:
+    def write(id: str, *, expected: int) -> RowWrite:
+        return RowWrite("orders", StoredRow(id, expected + 1, 1, NEVER, "{}"), {}, expected)
+
+    with closing(SQLBackend("sqlite://", 1)) as backend:
+        backend.prepare("orders", {})
+        assert backend.write([write("a", expected=0), write("b", expected=0)])
+
+        assert not backend.delete("orders", "a", 2)
+        assert not backend.write([write("deleted", expected=1)])
+        # The conflict on "b" only shows after "a" has been replaced, which must be rolled back.
+        assert not backend.write([write("a", expected=1), write("b", expected=0)])
+
+        rows = backend.read_many("orders", ["a", "b", "deleted"])
+    assert {row.id: row.version for row in rows} == {"a": 1, "b": 1}

@@ -1,0 +1,97 @@
+"""What the backends promise about their servers, checked with stand-ins for those servers."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, nullcontext
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+
+from microos.db import _cassandra, _sql_connections
+from microos.db._backend import NEVER, RowQuery
+from microos.db._search_engine import SearchEngineBackend
+from microos.db._sql_connections import READ_ONLY_FLAGS, SQLConnections
+from microos.errors import RejectedError, UnavailableError
+
+
+@pytest.fixture
+def demoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SQLConnections]:
+    """A pool whose only connection leads to a SQLite file that has turned read-only."""
+    monkeypatch.setitem(READ_ONLY_FLAGS, "sqlite", "PRAGMA query_only")
+    monkeypatch.setattr(_sql_connections, "DEMOTED", {"SQLITE_READONLY"})
+    with closing(SQLConnections(f"sqlite:///{tmp_path}/shop.db", 1)) as connections:
+        connections.needs_primary = True
+        with connections.connect() as connection:
+            connection.exec_driver_sql("PRAGMA query_only = ON")
+        yield connections
+
+
+def test_a_health_check_drops_the_connections_to_a_read_only_server(
+    demoted: SQLConnections,
+) -> None:
+    with pytest.raises(sqlite3.OperationalError, match="read-only") as raised:
+        demoted.require_primary()
+
+    assert demoted.classify_error(raised.value) is UnavailableError
+    demoted.require_primary()
+
+
+def test_a_write_drops_the_connections_to_a_read_only_server(demoted: SQLConnections) -> None:
+    def write() -> None:
+        with demoted.transaction() as connection:
+            connection.exec_driver_sql("CREATE TABLE orders (id)")
+
+    with pytest.raises(sqlite3.OperationalError, match="readonly"):
+        write()
+
+    write()
+
+
+def test_new_connections_to_a_read_only_server_are_refused() -> None:
+    dialect = MagicMock()
+    dialect.connect().cursor().fetchone.return_value = (0, 1)
+    mysql = SQLConnections("mysql://db/shop", 1)
+    postgresql = SQLConnections("postgresql://db/shop", 1)
+
+    with pytest.raises(mysql.driver.OperationalError, match="read-only"):
+        mysql._open(dialect, None, (), {})
+    postgresql._open(dialect, None, (), {})
+
+    dialect.connect.assert_called_with(target_session_attrs="read-write")
+
+
+def test_a_search_engine_refreshes_its_index_before_a_search() -> None:
+    client = MagicMock()
+
+    class Backend(SearchEngineBackend):
+        def _new_client(self, *_: Any) -> Any:
+            return client
+
+    Backend("opensearch://db", 1).search("orders", RowQuery(now=0, limit=1))
+
+    assert [name for name, _, _ in client.method_calls] == ["indices.refresh", "search"]
+
+
+def test_cassandra_sorts_a_bounded_number_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    totals = {"a": 2, "b": None, "c": 1, "d": 2}
+    rows = [(token, id, 1, 1, NEVER, "{}", totals[id]) for token, id in enumerate("dbca")]
+    backend = _cassandra.CassandraBackend("cassandra://db/shop", 1)
+    monkeypatch.setattr(backend, "_connected", nullcontext)
+    monkeypatch.setattr(backend, "_execute", lambda *_: rows)
+
+    def search(**options: Any) -> str:
+        found = backend.search("orders", RowQuery(now=0, limit=10, **options))
+        return "".join(row.id for row in found)
+
+    assert search() == "dbca"
+    assert search(order="total") == "cad"
+    assert search(order="total", after=(2, "a")) == "d"
+    assert search(order="total", reverse=True, after=(2, "d")) == "ac"
+    assert search(reverse=True, after=(None, "c")) == "ba"
+    monkeypatch.setattr(_cassandra, "SCAN_ROWS_MAX", 3)
+    with pytest.raises(RejectedError, match="more than 3 records"):
+        search(order="total")
