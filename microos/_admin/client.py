@@ -121,6 +121,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         self._reader = FrameReader()
         self._assembler = MessageAssembler()
         self._head: bytes | None = b""
+        """The first bytes received, or None once there were enough to look for a preface."""
         plain = _connect(address, cluster, timeout, has_secret=secret is not None)
         self._socket: socket.socket | TlsSocket = plain
         if plain.family != socket.AF_UNIX:  # `_connect` has checked the owner of a Unix socket.
@@ -149,11 +150,15 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         try:
             binding = bind_channel(plain.getsockname(), plain.getpeername())
             plain.sendall(wire.pack_preface(label, wire.FLAG_USER) + nonce)
-            if not wire.unpack_preface(receive(wire.PREFACE_SIZE), label) & wire.FLAG_USER:
+            flags = wire.unpack_preface(receive(wire.PREFACE_SIZE), label)
+            if not flags & wire.FLAG_USER:  # The node expects the cluster secret instead.
                 raise _rejection_error(self.address, "plain")
             credential.refresh()  # Only now, so that a node with a secret causes no files.
-            session = (nonce, receive(NONCE_SIZE), binding)
-            if not credential.verify(receive(PROOF_SIZE), "acceptor", *session):
+            node_nonce = receive(NONCE_SIZE)
+            node_proof = receive(PROOF_SIZE)
+            session = (nonce, node_nonce, binding)
+            # The node proves itself first, so an impostor gets neither our proof nor a request.
+            if not credential.verify(node_proof, "acceptor", *session):
                 plain.sendall(NO_PROOF)
                 raise _rejection_error(self.address, "other_user")
             plain.sendall(credential.prove("dialer", *session))
@@ -178,10 +183,11 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         """
         request = self._start(operation, arguments)
         deadline = time.monotonic() + self.timeout + TIMEOUT_GRACE
-        while (response := self._response(operation, request, deadline)).metadata:
-            if response.body:
-                break
-        return decode_value(response.body)
+        while True:
+            response = self._response(operation, request, deadline)
+            is_heartbeat = bool(response.metadata) and not response.body
+            if not is_heartbeat:
+                return decode_value(response.body)
 
     def stream(self, operation: str, /, **arguments: Any) -> ControlStream:
         """Start an admin operation that streams its results."""
@@ -221,6 +227,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
                         reason=error.reason,
                     ) from error
                 raise
+            # Any other reply is left over from an earlier request, and is skipped.
             if isinstance(reply, FailureFrame) and reply.id in (CONNECTION_ID, request):
                 raise frame_to_error(reply)
             if isinstance(reply, ResponseFrame) and reply.id == request:
@@ -234,14 +241,14 @@ class ControlClient(AbstractContextManager["ControlClient"]):
     def _receive(self, size_max: int, deadline: float) -> bytes:
         """Return at least one byte, or raise `UnavailableError`."""
         while True:
-            left = deadline - time.monotonic()
-            if left <= 0:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
                 raise UnavailableError(
                     f"the node at {self.address} did not respond within {self.timeout:g} s; try "
                     "another node with --node, or increase --timeout"
                 )
             # Cap the timeout, because the operating system rejects very large values.
-            self._socket.settimeout(min(left, 3600.0))
+            self._socket.settimeout(min(remaining, 3600.0))
             try:
                 data = self._socket.recv(size_max)
             except TimeoutError:
@@ -258,7 +265,8 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             self._head += data
             if len(self._head) < wire.PREFACE_SIZE:
                 return
-            data, self._head = self._head, None
+            data = self._head
+            self._head = None
             if data[:2] == wire.MAGIC:
                 data = data[wire.PREFACE_SIZE :]
         for channel, body in self._reader.feed(data):
@@ -313,7 +321,7 @@ class ControlStream(AbstractContextManager["ControlStream"], Iterator[Any]):
             except MicroosError:
                 self._finished = True
                 raise
-            self._finished = not response.metadata
+            self._finished = not response.metadata  # Only the final frame lacks `MORE`.
             if response.body:
                 return decode_value(response.body)
         raise StopIteration
@@ -374,7 +382,7 @@ def _connect_to_directory(directory: Path, timeout: float) -> socket.socket:
             return _connect_locally(socket_in(directory), timeout)
         except UnavailableError as error:
             if isinstance(error.__cause__, PermissionError):
-                raise
+                raise  # Waiting won't help, and the error already explains the remedy.
             if time.monotonic() > deadline or not has_workers(directory):
                 problem = "none is running there" if directory.exists() else "no such directory"
                 raise UnavailableError(
@@ -391,14 +399,16 @@ def _connect_remotely(address: Address, timeout: float) -> socket.socket:
 
     def resolve() -> None:
         with suppress(OSError, UnicodeError):
-            found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
-            hosts.extend(str(sockaddr[0]) for *_, sockaddr in found)
+            results = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+            hosts.extend(str(sockaddr[0]) for *_, sockaddr in results)
 
+    # A lookup can't be interrupted, so it runs in a daemon thread that we can abandon.
     lookup = threading.Thread(target=resolve, name="microos-dns", daemon=True)
     lookup.start()
     lookup.join(min(timeout, threading.TIMEOUT_MAX))
     if not hosts:
         raise OSError(f"cannot resolve {address.host!r}")
+    # Try each address in turn, and report the error of the last one.
     for host in hosts[:-1]:
         with suppress(OSError):
             return socket.create_connection((host, address.port), timeout)
@@ -406,12 +416,13 @@ def _connect_remotely(address: Address, timeout: float) -> socket.socket:
 
 
 def _connect_locally(path: Path, timeout: float) -> socket.socket:
+    """Connect to a Unix socket, and verify that a user whom we trust is listening on it."""
     connected = socket.socket(socket.AF_UNIX)
     try:
         connected.settimeout(timeout)
         connected.connect(str(path))
         owner = peer_user_id(connected)
-        if owner is None:
+        if owner is None:  # This platform doesn't report the peer's user.
             owner = path.stat().st_uid
         is_trusted = _is_trusted_owner(owner, path)
     except OSError as error:
@@ -441,7 +452,8 @@ def _is_trusted_owner(owner: int, path: Path) -> bool:
     # the path leads through a place such as /tmp, where anyone could have claimed the name.
     for route in (path.absolute(), path.resolve()):
         for entry in (route, *route.parents):
-            if entry.parent.stat().st_mode & stat.S_IWOTH and entry.lstat().st_uid != ROOT:
+            is_in_shared_directory = entry.parent.stat().st_mode & stat.S_IWOTH
+            if is_in_shared_directory and entry.lstat().st_uid != ROOT:
                 return False
     return True
 

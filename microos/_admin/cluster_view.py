@@ -70,52 +70,37 @@ class TrafficSummary:
     """
 
     def __init__(self, reports: TrafficHistory, period: int, *, is_live: bool = False) -> None:
-        from microos.discovery._record import is_internal
-        from microos.metrics._traffic import ClusterTraffic, service_of
-
-        def callee(kind: str, name: str) -> str | None:
-            service = service_of(name) if kind == "rpc" else ""
-            return service if service and not is_internal(service) else None
-
-        def server(caller: str, kind: str, name: str) -> str | None:
-            return name.partition(" ")[0] if kind == "http" else callee(kind, name)
-
-        def edge(caller: str, kind: str, name: str) -> tuple[str, str] | None:
-            service = callee(kind, name)
-            return (caller, service) if service else None
-
-        def instance(node: str, kind: str, name: str) -> tuple[str, str] | None:
-            service, _, target = name.partition("@")
-            is_listed = kind == "attempt" and target and not is_internal(service)
-            return (service, target) if is_listed else None
+        from microos._admin import traffic_keys
+        from microos.metrics._traffic import ClusterTraffic
 
         traffic = ClusterTraffic(reports, period, is_live=is_live)
         self.reports = reports
         self.idle = traffic.empty_series()
         self.kinds = {kind: traffic.of_kind(kind) for kind in ("rpc", "kv", "commit")}
-        self.services = traffic.group_by(server)
-        self.routes = traffic.group_by(lambda node, kind, name: name if kind == "http" else None)
+        self.services = traffic.group_by(traffic_keys.by_service)
+        self.routes = traffic.group_by(traffic_keys.by_route)
         """The HTTP requests, keyed by `APPLICATION METHOD ROUTE`."""
-        self.endpoints = traffic.group_by(
-            lambda node, kind, name: name if callee(kind, name) else None
-        )
-        self.instances = traffic.group_by(instance)
+        self.endpoints = traffic.group_by(traffic_keys.by_endpoint)
+        self.instances = traffic.group_by(traffic_keys.by_instance)
         """The attempts sent to each instance, keyed by service and node name.
 
         Callers measure these, so they include time in the instance's queue or blocked event loop.
         """
-        self.handlers = traffic.group_by(
-            lambda node, kind, name: (name, node) if kind == "handler" else None
-        )
+        self.handlers = traffic.group_by(traffic_keys.by_handler)
         """The time in each instance's handlers, keyed like `instances`."""
         self.edges = [
-            CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.group_by(edge).items()
+            CallEdge(*rates_of(calls), source=caller, to=service)
+            for (caller, service), calls in traffic.group_by(traffic_keys.by_edge).items()
         ]
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
+        self._precompute_totals()
+
+    def _precompute_totals(self) -> None:
+        """Cache each total while we are in a worker thread, so as not to block the event loop."""
         groups = self.services, self.endpoints, self.kinds, self.instances, self.handlers
-        for series in (series for group in (*groups, self.routes) for series in group.values()):
-            # Precompute the cached total in this worker thread, to avoid blocking the event loop.
-            _ = series.total
+        for group in (*groups, self.routes):
+            for series in group.values():
+                _ = series.total
 
     def of_service(self, name: str) -> CallSeries:
         """Return the calls to a service and the HTTP requests that it served."""
@@ -133,14 +118,18 @@ class _TrafficCache:
     async def get(self, view: ClusterView, caller: AdminCaller) -> TrafficSummary:
         from trio import to_thread
 
+        # Holding the lock while we collect makes concurrent requests wait for this one's result.
         async with self._lock:
-            fetched, summary = self._summaries.get(view.period, (-inf, None))
-            if summary is None or caller.clock.now() - fetched > MAX_AGE:
-                fetched, reports = caller.clock.now(), await view.node.history.read(view.period)
-                summary = await to_thread.run_sync(TrafficSummary, reports, view.period)
-                self._summaries[view.period] = fetched, summary
-                known = self.last_reports | reports.nodes
-                self.last_reports = {name: known[name] for name in view.states if name in known}
+            fetched_at, summary = self._summaries.get(view.period, (-inf, None))
+            if summary is not None and caller.clock.now() - fetched_at <= MAX_AGE:
+                return summary
+            fetched_at = caller.clock.now()
+            reports = await view.node.history.read(view.period)
+            summary = await to_thread.run_sync(TrafficSummary, reports, view.period)
+            self._summaries[view.period] = fetched_at, summary
+            # Keep the previous report of a member that didn't respond, but forget former members.
+            latest = self.last_reports | reports.nodes
+            self.last_reports = {name: latest[name] for name in view.states if name in latest}
             return summary
 
 
@@ -178,7 +167,9 @@ class ClusterView:
         # The reports may come from the cache, which another caller has filled.
         caller.access.require_scope("history", "microos:node:read")
         view = cls(caller.node, period)
-        cache = _caches.get(view.node) or _caches.setdefault(view.node, _TrafficCache())
+        if view.node not in _caches:
+            _caches[view.node] = _TrafficCache()
+        cache = _caches[view.node]
         failures: list[MicroosError] = []
 
         async def read_findings() -> None:
@@ -199,7 +190,8 @@ class ClusterView:
             nursery.start_soon(read, read_findings)
         if failures:
             raise failures[0]
-        view.last_reports, caller.missing = cache.last_reports, view.traffic.reports.missing
+        view.last_reports = cache.last_reports
+        caller.missing = view.traffic.reports.missing
         return view
 
     @property
@@ -219,24 +211,27 @@ class ClusterView:
 
     def health(self, service: str) -> HealthLevel:
         """Return a service's health. Trouble on a node only degrades the services that it runs."""
-        levels: list[HealthLevel] = [
-            level_of(each) if each.kind == "service" else "warn"
-            for each in self.findings_about(service)
-            if each.kind == "service" or each.level == "critical"
-        ]
-        # A service that has only just lost its last instance has no finding yet.
-        return worst_level(levels) if self.services.get(service) else "error"
+        if not self.services.get(service):
+            # A service that has only just lost its last instance has no finding yet.
+            return "error"
+        levels: list[HealthLevel] = []
+        for finding in self.findings_about(service):
+            if finding.kind == "service":
+                levels.append(level_of(finding))
+            elif finding.level == "critical":
+                levels.append("warn")
+        return worst_level(levels)
 
 
 async def failing_checks(caller: AdminCaller, service: str = "") -> list[CheckResult]:
     """Return the failing checks if the caller may read them, and update `caller.missing`."""
     if not caller.access.has_scope("health", "microos:service:read"):
         return []
-    found = await features_of(caller.node).health_reports.failing_checks(
+    report = await features_of(caller.node).health_reports.failing_checks(
         caller.timeout / 4, service
     )
-    caller.missing = tuple(sorted({*(caller.missing or ()), *found.missing}))
-    return found.checks
+    caller.missing = tuple(sorted({*(caller.missing or ()), *report.missing}))
+    return report.checks
 
 
 def current_members(node: Node) -> list[GossipMember]:
@@ -257,10 +252,8 @@ async def current_findings(node: Node) -> list[Finding]:
         with features_of(node).kernel.access.exempt():
             return [each for each in await node.monitor.findings() if each.level != "info"]
     except MicroosError as error:  # An untrusted client depends on a member for its findings.
-        problem, now = (
-            f"the cluster's health is unknown: {error}",
-            features_of(node).kernel.runtime.clock.wall(),
-        )
+        problem = f"the cluster's health is unknown: {error}"
+        now = features_of(node).kernel.runtime.clock.wall()
         return [Finding("unknown", "warning", "cluster", "", problem, "ask a member instead", now)]
 
 

@@ -82,17 +82,22 @@ def encode_body(value: Any, what: str) -> bytes:
 
 def pack_message(message: ControlMessage) -> bytes:
     """Serialize a message, splitting a large body into consecutive chunk frames."""
-    frames: list[object] = [message]
-    size = limits.RPC_CHUNK
-    if isinstance(message, CallFrame | ResponseFrame) and len(body := message.body) > size:
-        frames = [replace(message, size=len(body), body=body[:size])]
-        frames += (
-            ChunkFrame(
-                message.id, isinstance(message, CallFrame), offset, body[offset : offset + size]
-            )
-            for offset in range(size, len(body), size)
-        )
-    return b"".join(pack_frame(Channel.CONTROL, encode_in_order(frame)) for frame in frames)
+    return b"".join(
+        pack_frame(Channel.CONTROL, encode_in_order(frame)) for frame in _split(message)
+    )
+
+
+def _split(message: ControlMessage) -> Iterator[ControlMessage | ChunkFrame]:
+    chunk_size = limits.RPC_CHUNK
+    if not isinstance(message, CallFrame | ResponseFrame) or len(message.body) <= chunk_size:
+        yield message
+        return
+    body = message.body
+    is_call = isinstance(message, CallFrame)
+    # A nonzero `size` announces the length of the whole body, and thus that chunks will follow.
+    yield replace(message, size=len(body), body=body[:chunk_size])
+    for offset in range(chunk_size, len(body), chunk_size):
+        yield ChunkFrame(message.id, is_call, offset, body[offset : offset + chunk_size])
 
 
 class MessageAssembler:
@@ -100,6 +105,7 @@ class MessageAssembler:
 
     def __init__(self) -> None:
         self._head: CallFrame | ResponseFrame | None = None
+        """The first frame of the message whose chunks are arriving, if there is one."""
         self._body = bytearray()
 
     def feed(self, data: bytes) -> Iterator[ControlMessage]:
@@ -107,26 +113,38 @@ class MessageAssembler:
 
         Raises `RemoteProtocolError` if the frame is unexpected.
         """
-        head = self._head
-        match decode_frame(data):
-            case (
-                CallFrame(size=0) | ResponseFrame(size=0) | FailureFrame() | CancelFrame() as frame
-            ) if head is None:
+        frame = decode_frame(data)
+        if self._head is None:
+            yield from self._start_message(frame)
+        else:
+            yield from self._continue_message(self._head, frame)
+
+    def _start_message(self, frame: object) -> Iterator[ControlMessage]:
+        match frame:
+            case CallFrame(size=0) | ResponseFrame(size=0) | FailureFrame() | CancelFrame():
                 yield frame
-            case CallFrame() | ResponseFrame() as frame if (
-                head is None and frame.size <= limits.CONTROL_BODY_MAX
-            ):
-                self._head, self._body = frame, bytearray(frame.body)
-            case ChunkFrame(id, _, offset, part) if head and (id, offset) == (
-                head.id,
-                len(self._body),
-            ):
-                self._body += part
-                if len(self._body) >= head.size:
-                    self._head = None
-                    yield replace(head, size=0, body=bytes(self._body))
-            case frame:
-                raise RemoteProtocolError(
-                    "expected a continuation frame for a message of at most "
-                    f"{limits.CONTROL_BODY_MAX} bytes, got a frame of type {type(frame).__name__}"
-                )
+            case CallFrame() | ResponseFrame() if frame.size <= limits.CONTROL_BODY_MAX:
+                self._head = frame
+                self._body = bytearray(frame.body)
+            case _:
+                raise _unexpected_frame_error(frame)
+
+    def _continue_message(
+        self, head: CallFrame | ResponseFrame, frame: object
+    ) -> Iterator[ControlMessage]:
+        match frame:
+            # A message's chunks are sent consecutively and in order, so nothing else may arrive.
+            case ChunkFrame(id, _, offset, chunk) if id == head.id and offset == len(self._body):
+                self._body += chunk
+            case _:
+                raise _unexpected_frame_error(frame)
+        if len(self._body) >= head.size:
+            self._head = None
+            yield replace(head, size=0, body=bytes(self._body))
+
+
+def _unexpected_frame_error(frame: object) -> RemoteProtocolError:
+    return RemoteProtocolError(
+        "expected a continuation frame for a message of at most "
+        f"{limits.CONTROL_BODY_MAX} bytes, got a frame of type {type(frame).__name__}"
+    )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from base64 import b64decode
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -44,7 +45,7 @@ async def apply_edits(
     try:
         versions = features_of(node).config_edits.stored_history(path)
     except UnauthorizedError:
-        return edited, None
+        return edited, None  # A caller who can't read the value can only replace it.
     latest = max(versions, default=None)
     if base_version and base_version not in versions:
         raise RejectedError(
@@ -56,18 +57,28 @@ async def apply_edits(
 
     def merge() -> bytes:
         if base_version is None:
-            submitted = json_text(edited)
-            for earlier in reversed(versions.values()):
-                if isinstance(earlier, dict) and _displayed_json(earlier) == submitted:
-                    if not may_contain_secrets(data := encode_in_order(earlier)):
-                        return data
-                    break
-        return encode_in_order(_merge(versions[base_version or latest], edited))
+            copied = _copied_version(versions, edited)
+            if copied is not None:
+                return copied
+        base = versions[base_version or latest]
+        return encode_in_order(_merge(base, edited))
 
     # Comparing large documents would block the node's event loop.
     data = await features_of(node).kernel.runtime.work(merge)
     # An unconditional write would undo a concurrent change of a secret.
-    return StoredValue(data), latest if may_contain_secrets(data) else None
+    required_version = latest if may_contain_secrets(data) else None
+    return StoredValue(data), required_version
+
+
+def _copied_version(versions: Mapping[int, Any], edited: Any) -> bytes | None:
+    """Return the stored form of the newest version that looks exactly like `edited`, if any."""
+    submitted = json_text(edited)
+    for stored in reversed(list(versions.values())):
+        if isinstance(stored, dict) and _displayed_json(stored) == submitted:
+            data = encode_in_order(stored)
+            # All secrets look alike when masked, so a match must not bring back an old one.
+            return None if may_contain_secrets(data) else data
+    return None
 
 
 def _merge(stored: Any, edited: Any) -> Any:
@@ -77,29 +88,38 @@ def _merge(stored: Any, edited: Any) -> Any:
     if is_encrypted(stored):
         return _stored_form(edited)  # The write is rejected unless this removes the secret.
     if is_tag(stored):
-        ((name, content),) = stored.items()
-        if name == PREFIX + "dict" and isinstance(edited, dict):
-            return tag("dict", _merge_pairs(content, edited))
-        if name in _SEQUENCE_TAGS and isinstance(edited, list):
-            return _if_valid({name: _merge_items(content, edited)}, edited)
-        if isinstance(content, str) and isinstance(edited, str):
-            return _if_valid({name: edited}, edited)
-    elif isinstance(stored, dict) and isinstance(edited, dict):
-        if not any(key.startswith(PREFIX) for key in edited):
+        return _merge_tagged(stored, edited)
+    match stored, edited:
+        # A key that looks like a tag has to be escaped, which only `_stored_form` does.
+        case dict(), dict() if not any(key.startswith(PREFIX) for key in edited):
             return _merge_fields(stored, edited)
-    elif isinstance(stored, list) and isinstance(edited, list):
-        return _merge_items(stored, edited)
-    elif isinstance(stored, bytes) and isinstance(edited, str):
-        with suppress(ValueError):
-            return b64decode(edited, validate=True)
+        case list(), list():
+            return _merge_items(stored, edited)
+        case bytes(), str():
+            with suppress(ValueError):
+                return b64decode(edited, validate=True)
+    return _stored_form(edited)
+
+
+def _merge_tagged(stored: dict[str, Any], edited: Any) -> Any:
+    """Merge an edit into a tagged value, and keep the tag if the edited value still fits it."""
+    ((name, content),) = stored.items()
+    if name == PREFIX + "dict" and isinstance(edited, dict):
+        return tag("dict", _merge_pairs(content, edited))
+    if name in _SEQUENCE_TAGS and isinstance(edited, list):
+        return _if_valid({name: _merge_items(content, edited)}, edited)
+    if isinstance(content, str) and isinstance(edited, str):
+        return _if_valid({name: edited}, edited)
     return _stored_form(edited)
 
 
 def _merge_fields(stored: dict[str, Any], edited: dict[str, Any]) -> dict[str, Any]:
-    origins = stored | _renamed({key: stored[key] for key in stored if key != UNSET}, edited)
+    fields = {key: item for key, item in stored.items() if key != UNSET}
+    origins = stored | _renamed(fields, edited)
     merged = {key: _merge(origins.get(key), item) for key, item in edited.items()}
     unset = stored.get(UNSET)
     if isinstance(unset, dict):
+        # Editing a model's field sets it. `_merge` returns the same object for an unedited one.
         untouched = (key for key in unset if key in merged and merged[key] is stored.get(key))
         merged[UNSET] = {key: unset[key] for key in untouched}
     return merged
@@ -110,92 +130,149 @@ def _renamed(stored: dict[str, Any], edited: dict[str, Any]) -> dict[str, Any]:
 
     Secrets aren't carried over, because a ciphertext is bound to its path.
     """
-
-    def unmatched(keys: dict[str, Any], others: dict[str, Any]) -> dict[tuple[int, int], str]:
-        found, common, run = {}, 0, 0
-        for key in keys:
-            if key in others:
-                common, run = common + 1, 0
-            else:
-                found[common, run] = key
-                run += 1
-        return found
-
-    removed, renamed = unmatched(stored, edited), {}
-    for position, key in unmatched(edited, stored).items():
-        if position in removed:
-            value = stored[removed[position]]
-            is_related = isinstance(edited[key], dict) or _displayed_json(value) == json_text(
-                edited[key]
-            )
-            if is_related and not may_contain_secrets(encode_in_order(value)):
-                renamed[key] = value
+    removed_keys = _unshared_keys(stored, edited)
+    added_keys = _unshared_keys(edited, stored)
+    renamed = {}
+    for position, new_key in added_keys.items():
+        if position not in removed_keys:
+            continue
+        old_value = stored[removed_keys[position]]
+        new_value = edited[new_key]
+        # A map may have been edited as well as renamed. Any other value must look the same.
+        is_map = isinstance(new_value, dict)
+        is_related = is_map or _displayed_json(old_value) == json_text(new_value)
+        if is_related and not may_contain_secrets(encode_in_order(old_value)):
+            renamed[new_key] = old_value
     return renamed
+
+
+def _unshared_keys(mapping: dict[str, Any], other: dict[str, Any]) -> dict[tuple[int, int], str]:
+    """Return the keys that `other` lacks, by their position among the keys that both maps have.
+
+    A position is the number of shared keys before the key, and the number of unshared keys since
+    the last shared one. A key that was renamed in place has the same position in both maps.
+    """
+    unshared = {}
+    shared_count = 0
+    offset = 0
+    for key in mapping:
+        if key in other:
+            shared_count += 1
+            offset = 0
+        else:
+            unshared[shared_count, offset] = key
+            offset += 1
+    return unshared
 
 
 def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
     """Merge a map whose keys aren't all strings. A new key gets the type of the first one."""
-    pairs = {shown: pair for pair in stored for shown in to_jsonable({resolve_tags(pair[0]): 0})}
-    if len(pairs) < len(stored):
+    # Both of these are indexed by the string that stands for a key in JSON.
+    stored_keys = {}
+    stored_values = {}
+    for key, value in stored:
+        (shown_key,) = to_jsonable({resolve_tags(key): None})
+        stored_keys[shown_key] = key
+        stored_values[shown_key] = value
+    if len(stored_keys) < len(stored):
         raise RejectedError(
             'a map with keys that look alike in JSON, such as 1 and "1", can\'t be edited as JSON; '
             "change it with `node.config.set`"
         )
-    example = stored[0][0] if stored else ""
 
-    def new_key(shown: str) -> Any:
-        if type(example) in (int, float):
-            with suppress(ValueError):
-                return _stored_form(type(example)(shown))
-        return _merge(example, shown)
+    first_key = next(iter(stored_keys.values()), "")
+    origins = stored_values | _renamed(stored_values, edited)
+    merged = []
+    for shown_key, item in edited.items():
+        if shown_key in stored_keys:
+            key = stored_keys[shown_key]
+        else:
+            key = _key_like(first_key, shown_key)
+        merged.append([key, _merge(origins.get(shown_key), item)])
+    return merged
 
-    renamed = _renamed({key: value for key, (_, value) in pairs.items()}, edited)
-    return [
-        [pairs[key][0], _merge(pairs[key][1], item)]
-        if key in pairs
-        else [new_key(key), _merge(renamed.get(key), item)]
-        for key, item in edited.items()
-    ]
+
+def _key_like(example: Any, shown_key: str) -> Any:
+    """Convert a key from JSON to the type of a stored key, or else leave it a string."""
+    if type(example) in (int, float):
+        with suppress(ValueError):
+            return _stored_form(type(example)(shown_key))
+    return _merge(example, shown_key)
 
 
 def _merge_items(stored: list[Any], edited: list[Any]) -> list[Any]:
     """Merge a list whose items may have been moved, added, removed and edited. Cost: O(n)."""
-    old, new = list(map(_displayed_json, stored)), list(map(json_text, edited))
-    origins = {i: i for i, (was, now) in enumerate(zip(old, new, strict=False)) if was == now}
-    moved: dict[str, deque[int]] = {}
-    for i, shown in enumerate(old):
-        if i not in origins:
-            moved.setdefault(shown, deque()).append(i)
-    for i, shown in enumerate(new):
-        if i not in origins and moved.get(shown):
-            origins[i] = moved[shown].popleft()
-    # An edited item descends from the leftover item with which it shares a distinctive field.
-    leftover = dict.fromkeys(sorted(i for indexes in moved.values() for i in indexes))
-    sharing: dict[str, list[int]] = {}
-    for i in leftover:
-        for field in _fields(msgspec.json.decode(old[i])):
-            sharing.setdefault(field, []).append(i)
-    for i, item in enumerate(edited):
-        for field in [] if i in origins else _fields(item):
-            if len(found := sharing.get(field, [])) == 1 and found[0] in leftover:
-                origins[i] = found[0]
-                del leftover[found[0]]
+    old_json = [_displayed_json(item) for item in stored]
+    new_json = [json_text(item) for item in edited]
+
+    # Find each item's origin, which is the index of the stored item that it descends from.
+    origins = _match_identical_items(old_json, new_json)
+    matched = set(origins.values())
+    old_leftovers = {index: text for index, text in enumerate(old_json) if index not in matched}
+    new_leftovers = {index: item for index, item in enumerate(edited) if index not in origins}
+    origins |= _match_edited_items(old_leftovers, new_leftovers)
+
+    merged = []
+    for index, item in enumerate(edited):
+        origin = origins.get(index)
+        if origin is None:
+            merged.append(_stored_form(item))
+        elif old_json[origin] == new_json[index]:
+            merged.append(stored[origin])
+        else:
+            merged.append(_merge(stored[origin], item))
+    return merged
+
+
+def _match_identical_items(old_json: list[str], new_json: list[str]) -> dict[int, int]:
+    """Map the new index of each unedited item to its old index."""
+    # Items that stayed in place come first, because different values can look alike in JSON.
+    origins = {}
+    displaced: dict[str, deque[int]] = {}
+    for index, text in enumerate(old_json):
+        if index < len(new_json) and new_json[index] == text:
+            origins[index] = index
+        else:
+            displaced.setdefault(text, deque()).append(index)
+    for index, text in enumerate(new_json):
+        if index not in origins and displaced.get(text):
+            origins[index] = displaced[text].popleft()
+    return origins
+
+
+def _match_edited_items(old_json: dict[int, str], new_items: dict[int, Any]) -> dict[int, int]:
+    """Map the new index of each edited item to the old index of its most likely origin.
+
+    An item descends from the old item with which it shares a distinctive field, such as an ID. The
+    items that remain after that are paired in order.
+    """
+    holders_by_field: dict[str, list[int]] = {}
+    for old_index, text in old_json.items():
+        for field in _fields(msgspec.json.decode(text)):
+            holders_by_field.setdefault(field, []).append(old_index)
+
+    origins = {}
+    unclaimed = set(old_json)
+    for new_index, item in new_items.items():
+        for field in _fields(item):
+            holders = holders_by_field.get(field, [])
+            if len(holders) == 1 and holders[0] in unclaimed:
+                origins[new_index] = holders[0]
+                unclaimed.remove(holders[0])
                 break
-    unmatched = [i for i in range(len(edited)) if i not in origins]
-    origins.update(zip(unmatched, leftover, strict=False))
-    return [
-        _stored_form(item)
-        if i not in origins
-        else stored[origins[i]]
-        if old[origins[i]] == new[i]
-        else _merge(stored[origins[i]], item)
-        for i, item in enumerate(edited)
-    ]
+
+    unmatched = [new_index for new_index in new_items if new_index not in origins]
+    origins.update(zip(unmatched, sorted(unclaimed), strict=False))
+    return origins
 
 
 def _fields(item: Any) -> list[str]:
-    parts = item.items() if isinstance(item, dict) else item if isinstance(item, list) else ()
-    return list(map(json_text, parts))
+    """Return the JSON of each entry of a map, or of each element of a list."""
+    if isinstance(item, dict):
+        return [json_text(entry) for entry in item.items()]
+    if isinstance(item, list):
+        return [json_text(element) for element in item]
+    return []
 
 
 def _if_valid(tagged: Any, edited: Any) -> Any:

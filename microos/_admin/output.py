@@ -67,8 +67,8 @@ def if_empty(message: str, *, field: str = "", only_with: str = "") -> AbsenceCh
 
     def check(result: Any, arguments: Mapping[str, Any]) -> str:
         is_lookup = not only_with or arguments[only_with]
-        is_empty = not (result[field] if field else result)
-        return message.format_map(arguments) if is_lookup and is_empty else ""
+        content = result[field] if field else result
+        return message.format_map(arguments) if is_lookup and not content else ""
 
     return check
 
@@ -116,7 +116,7 @@ def time_cell(field: str, layout: str = "%Y-%m-%d %H:%M:%S") -> Cell:
     return lambda row: local_time(row[field], layout)
 
 
-def project(result: type[Result], source: object, **given: Any) -> Result:
+def project(result: type[Result], source: object, /, **given: Any) -> Result:
     """Build a `result` struct from `given`, copying the remaining fields from `source`."""
     copied = {name: getattr(source, name) for name in result.__struct_fields__ if name not in given}
     return result(**copied, **given)

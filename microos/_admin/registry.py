@@ -147,28 +147,29 @@ class AdminOperation:
 
     @cached_property
     def parameters(self) -> dict[str, OperationParameter]:
-        section = "".join(each for each in self._paragraphs if each.startswith("Args:"))
-        entries = section.replace("\n        ", " ").split("\n    ")[1:]
-        helps = dict(entry.split(": ", 1) for entry in entries)
+        helps = self._argument_helps()
+        _node, *parameters = self._signature.parameters.values()
         return {
-            name: OperationParameter(
-                name,
-                self._evaluate(each.annotation),
-                each.default,
-                each.kind is not each.KEYWORD_ONLY,
-                helps.get(name, ""),
+            parameter.name: OperationParameter(
+                name=parameter.name,
+                type=self._evaluate(parameter.annotation),
+                default=parameter.default,
+                is_positional=parameter.kind is not parameter.KEYWORD_ONLY,
+                help=helps.get(parameter.name, ""),
             )
-            for name, each in list(self._signature.parameters.items())[1:]
-            if name not in INJECTED
+            for parameter in parameters
+            if parameter.name not in INJECTED
         }
 
     @cached_property
     def arguments(self) -> type[msgspec.Struct]:
         """A struct with one field per parameter, for validation and JSON schemas."""
-        fields: list[Any] = [
-            (each.name, each.type) + (() if each.default is REQUIRED else (each.default,))
-            for each in self.parameters.values()
-        ]
+        fields: list[Any] = []
+        for parameter in self.parameters.values():
+            if parameter.default is REQUIRED:
+                fields.append((parameter.name, parameter.type))
+            else:
+                fields.append((parameter.name, parameter.type, parameter.default))
         name = self.name.title().replace(".", "").replace("_", "") + "Arguments"
         return msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=True)
 
@@ -181,13 +182,14 @@ class AdminOperation:
     @cached_property
     def short_ids(self) -> dict[str, ShortId]:
         """The parameters that accept an abbreviated ID."""
-        return {
-            name: annotation
-            for name, parameter in self.parameters.items()
-            for member in (parameter.type, *get_args(parameter.type))
-            for annotation in getattr(member, "__metadata__", ())
-            if isinstance(annotation, ShortId)
-        }
+        short_ids = {}
+        for name, parameter in self.parameters.items():
+            # In an optional parameter, the annotation is on a member of the union.
+            for hint in (parameter.type, *get_args(parameter.type)):
+                for annotation in getattr(hint, "__metadata__", ()):
+                    if isinstance(annotation, ShortId):
+                        short_ids[name] = annotation
+        return short_ids
 
     def required_scope(self, arguments: Arguments) -> str:
         return self.scope_for(arguments) if self.scope_for else self.scope
@@ -207,20 +209,10 @@ class AdminOperation:
         who = await caller.authorize(self, arguments)
         previous = actor.set(who)
         try:
-            values = msgspec.structs.asdict(msgspec.convert(arguments, self.arguments))
-            if self.check is not None:
-                self.check(values)
-            injected = {"timeout": caller.timeout, "caller": caller}
-            values |= {
-                name: injected[name] for name in self._signature.parameters.keys() & INJECTED
-            }
+            values = self._validate(arguments)
+            # From here on, calls carry the caller's token instead of the node's own.
             with acting_as(who.identity):
-                for name, short_id in self.short_ids.items():
-                    values[name] = await short_id.expand(
-                        caller.node, values[name], caller.timeout / 4
-                    )
-                running = self.function(caller.node, **values)
-                return await (_forward(running, caller) if self.is_stream else running)
+                return await self._run(caller, values)
         except MicroosError:
             raise
         except ImportError as error:  # An optional dependency isn't installed on the node.
@@ -231,6 +223,34 @@ class AdminOperation:
             raise RejectedError(str(error)) from error
         finally:
             actor.reset(previous)
+
+    def _validate(self, arguments: Arguments) -> dict[str, Any]:
+        """Return the arguments converted to their declared types, with the defaults filled in."""
+        values = msgspec.structs.asdict(msgspec.convert(arguments, self.arguments))
+        if self.check is not None:
+            self.check(values)
+        return values
+
+    async def _run(self, caller: AdminCaller, values: dict[str, Any]) -> Any:
+        """Add the injected parameters, expand abbreviated IDs, and call the function."""
+        if "timeout" in self._signature.parameters:
+            values["timeout"] = caller.timeout
+        if "caller" in self._signature.parameters:
+            values["caller"] = caller
+        for name, short_id in self.short_ids.items():
+            # Leave most of the timeout for the operation itself.
+            values[name] = await short_id.expand(caller.node, values[name], caller.timeout / 4)
+        if self.is_stream:
+            return await _forward(self.function(caller.node, **values), caller)
+        return await self.function(caller.node, **values)
+
+    def _argument_helps(self) -> dict[str, str]:
+        """Return the description of each parameter in the docstring's `Args:` section."""
+        section = "".join(each for each in self._paragraphs if each.startswith("Args:"))
+        # An entry is indented by four spaces, and its continuation lines by eight.
+        unwrapped = section.replace("\n        ", " ")
+        _heading, *entries = unwrapped.split("\n    ")
+        return dict(entry.split(": ", 1) for entry in entries)
 
     @cached_property
     def _signature(self) -> inspect.Signature:
@@ -290,7 +310,8 @@ class AdminCaller:
         scope = "" if operation.anonymous else operation.required_scope(arguments)
         # Load the current authorization policy first. Otherwise, a node with a stale copy could
         # allow unauthorized policy changes.
-        if scope == ADMIN or (scope and not self.access.is_known and not operation.before_join):
+        awaits_policy = not self.access.is_known and not operation.before_join
+        if scope == ADMIN or (scope and awaits_policy):
             await self.access.authority.load_policy(min(self.timeout, POLICY_LOAD_TIMEOUT))
         return await self._require(operation, scope, "command")
 

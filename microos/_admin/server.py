@@ -41,7 +41,7 @@ from microos.errors import (
     RemoteProtocolError,
 )
 from microos.rpc.failure import error_to_frame
-from microos.rpc.messages import CallFrame, CancelFrame, ResponseFrame
+from microos.rpc.messages import CallFrame, CancelFrame, FailureFrame, ResponseFrame
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -106,15 +106,22 @@ class ControlConnection:
         """Serve requests until the connection closes, then cancel any that are still running."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_streams)
-            reader, assembler = FrameReader(), MessageAssembler()
             try:
-                while data := await self._receive():
-                    for channel, frame in reader.feed(data):
-                        for message in assembler.feed(frame) if channel is Channel.CONTROL else ():
-                            await self._dispatch(message, nursery)
+                await self._read_requests(nursery)
             except ProtocolError as error:
                 await self._send(error_to_frame(CONNECTION_ID, error, None))
+            # Cancelling the requests is what releases the locks that they hold.
             nursery.cancel_scope.cancel()
+
+    async def _read_requests(self, nursery: trio.Nursery) -> None:
+        reader = FrameReader()
+        assembler = MessageAssembler()
+        while data := await self._receive():
+            for channel, frame in reader.feed(data):
+                if channel is not Channel.CONTROL:
+                    continue
+                for message in assembler.feed(frame):
+                    await self._dispatch(message, nursery)
 
     async def _receive(self) -> bytes:
         """Receive more data, or return `b""` if the connection was closed or has timed out."""
@@ -122,6 +129,7 @@ class ControlConnection:
             while True:
                 with self._clock.timeout_at(self._clock.now() + IDLE_TIMEOUT):
                     return await self._stream.receive_some(limits.RPC_CHUNK)
+                # The timeout expired, but a client that is waiting for a request isn't idle.
                 if not self._running:
                     break
         return b""
@@ -144,6 +152,7 @@ class ControlConnection:
                 raise RemoteProtocolError(f"expected a request, got {type(message).__name__}")
 
     def _admit(self, call: CallFrame) -> _RunningRequest:
+        """Prepare a call to be run, or raise the error with which to reject it."""
         if len(self._running) >= REQUESTS_MAX:
             raise OverloadedError(
                 f"this connection has reached its limit of {REQUESTS_MAX} concurrent requests; "
@@ -163,29 +172,40 @@ class ControlConnection:
         async def send_item(item: Any) -> None:
             await self._send(ResponseFrame(call.id, None, 0, _encode(operation, item), MORE))
 
-        caller = self._new_caller(max(call.budget_ms, 1) / 1000, call.token, send_item)
+        timeout = max(call.budget_ms, 1) / 1000
+        caller = self._new_caller(timeout=timeout, token=call.token, send=send_item)
         return _RunningRequest(operation, decode_arguments(call.body), caller)
 
     async def _serve(self, id: int, request: _RunningRequest) -> None:
         """Run one request and send its final response or error."""
-        operation, caller, body = request.operation, request.caller, b""
+        try:
+            final_frame = await self._invoke(id, request)
+            await self._send(final_frame)
+        finally:
+            # This must run even if the client is gone, or a node that has left would never exit.
+            if request.caller.after_response is not None:
+                request.caller.after_response()
+
+    async def _invoke(self, id: int, request: _RunningRequest) -> FailureFrame | ResponseFrame:
+        """Run a request's operation, and return the frame that ends the call."""
+        operation = request.operation
+        body = b""  # It stays empty for a stream, and for a request that is cancelled.
         failure: MicroosError | None = None
         try:
-            try:
-                with request.scope:
-                    result = await operation.invoke(caller, request.arguments)
-                    body = b"" if operation.is_stream else _encode(operation, result)
-            except MicroosError as error:
-                failure = error
-            finally:
-                del self._running[id]
-            failure = request.denial or failure
-            await self._send(
-                error_to_frame(id, failure, None) if failure else ResponseFrame(id, None, 0, body)
-            )
+            with request.scope:
+                result = await operation.invoke(request.caller, request.arguments)
+                if not operation.is_stream:
+                    body = _encode(operation, result)
+        except MicroosError as error:
+            failure = error
         finally:
-            if caller.after_response is not None:
-                caller.after_response()
+            # Do this before the final frame is sent, so that no heartbeat can follow it.
+            del self._running[id]
+        # A stream that failed reauthorization was cancelled, so it would seem to end normally.
+        failure = request.denial or failure
+        if failure is not None:
+            return error_to_frame(id, failure, None)
+        return ResponseFrame(id, None, 0, body)
 
     async def _send(self, message: ControlMessage) -> None:
         """Send one message, and abort the connection if the client doesn't read it in time."""
@@ -200,11 +220,12 @@ class ControlConnection:
             self._stream.abort()
 
     async def _watch_streams(self) -> None:
+        """Send a heartbeat for each stream, and end those that are no longer authorized."""
         while True:
             await self._clock.sleep_until(self._clock.now() + HEARTBEAT_INTERVAL)
             streams = {id: each for id, each in self._running.items() if each.operation.is_stream}
             for id in streams:
-                if id in self._running:
+                if id in self._running:  # It may have ended while we sent the previous heartbeat.
                     await self._send(ResponseFrame(id, None, 0, b"", MORE))
             for stream in streams.values():
                 try:

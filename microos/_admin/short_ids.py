@@ -68,7 +68,8 @@ async def _find_nodes(node: Node, prefix: str, timeout: float) -> list[str]:
         return []  # A name takes precedence over an ID.
     ids = list(names)
     with suppress(NoQuorumError):
-        ids += [owner.node_id for owner in features_of(node).kernel.ring.current()[0].holdings]
+        ring, _ = features_of(node).kernel.ring.current()
+        ids += [owner.node_id for owner in ring.holdings]
     return [each for each in ids if each.startswith(prefix)]
 
 

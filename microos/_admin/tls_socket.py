@@ -49,6 +49,8 @@ class TlsSocket:
         self._plain.settimeout(timeout)
 
     def sendall(self, data: bytes) -> None:
+        # TLS records must be sent in the order in which they were encrypted, which the send lock
+        # ensures. The session lock is released earlier, so that a blocked write doesn't stop reads.
         with self._send_lock:
             with self._session_lock:
                 try:
@@ -67,6 +69,7 @@ class TlsSocket:
                     raise ConnectionAbortedError(str(error)) from error
             if data is not None:
                 return data
+            # We must not hold the session lock here, or no other thread could send a cancellation.
             ciphertext = self._plain.recv(64 * limits.KIB)
             if not ciphertext:
                 return b""

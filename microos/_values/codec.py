@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
@@ -13,7 +13,15 @@ from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, t
 from microos._base.extras import missing_extra
 from microos._values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
 from microos._values.shapes import PRIMITIVES, Shape, shape_of, shape_of_value
-from microos._values.tags import MARKER, PREFIX, UNSET, collect_unset_maps, is_tag, resolve_tags
+from microos._values.tags import (
+    MARKER,
+    PREFIX,
+    UNSET,
+    FieldIds,
+    collect_unset_maps,
+    is_tag,
+    resolve_tags,
+)
 from microos._values.writer import Format, ValueWriter, differences, has_post_init
 from microos.errors import MicroosError
 
@@ -51,16 +59,16 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
     Raises:
         TypeError: If values of this type can't survive a round trip.
     """
+    build: Callable[[Any, str | None], Codec[Any]] = _cached_codec
     try:
         hash(hint)
-    except TypeError:
-        build: Callable[[Any, Any], Codec[Any]] = _cached_codec.__wrapped__
-    else:
-        build = _cached_codec
+    except TypeError:  # An annotation is unhashable, so the hint can't be a cache key.
+        build = _cached_codec.__wrapped__
     try:
         # Include the repr in the cache key, because unions compare equal regardless of member order
         # but pydantic is sensitive to that order.
-        return build(hint, None if type(hint) is type else repr(hint))
+        spelling = None if type(hint) is type else repr(hint)
+        return build(hint, spelling)
     except (TypeError, NameError) as error:
         problem = " ".join(str(error).split())
         remedy = SUPPORTED
@@ -105,16 +113,14 @@ class Codec(Generic[T]):
         self.shape = shape_of(hint)
         shapes = list(self.shape.walk())
         self._has_models = any(shape.is_pydantic for shape in shapes)
-        self.excluded_fields = [
-            f"{shape.cls.__name__}.{field.name}"
-            for shape in shapes
-            for field in shape.fields.values()
-            if field.is_excluded
-        ]
+        self.excluded_fields = _excluded_fields(shapes)
         self._pydantic = _pydantic_validator(hint, self.shape)
-        self._may_change = any(has_post_init(shape.cls) for shape in shapes) or (
-            self._has_models if self._pydantic is None else self._pydantic.may_change
-        )
+        """The pydantic validator, or None if msgspec validates this type."""
+        if self._pydantic is None:
+            has_validators = self._has_models
+        else:
+            has_validators = self._pydantic.may_change
+        self._may_change = has_validators or any(has_post_init(shape.cls) for shape in shapes)
         """Whether decoding runs validators, which may return something other than their input."""
         self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
         """Whether msgspec can encode the values directly, without running application code."""
@@ -164,6 +170,8 @@ class Codec(Generic[T]):
                     decoded = self.decode(data, format)
                 except (InvalidValueError, MicroosError):
                     return data  # Let the callee report the validation error.
+                # Only the exception for a corrupted value matters here. If a validator merely
+                # normalizes the value, the callee's will do the same.
                 self._is_normalized(value, decoded)
             return data
         except SubstituteError:
@@ -190,33 +198,49 @@ class Codec(Generic[T]):
         return msgspec.json.encode(value, enc_hook=_render_custom)
 
     def _round_trip(self, value: Any, format: Format) -> _RoundTrip:
-        """Encode and decode a value, first converting it to the declared type if necessary."""
+        """Encode and decode a value, first converting it to the declared type if necessary.
+
+        A value that comes back unchanged needs one round trip. For any other, the first round trip
+        produces the validated value, and a second one encodes that.
+        """
         try:
             data = self._write(value, format, allows_substitutes=False)
         except InvalidValueError:
-            # Try pydantic first, because its validators may expect the original ORM object.
-            reduced = self._pydantic and self._pydantic.from_attributes(value)
-            if reduced is None:
-                reduced = self.decode(self._write(value, format, allows_substitutes=True), format)
+            validated = self._validate_substitute(value, format)
         else:
-            reduced = self.decode(data, format)
-            if self._is_normalized(value, reduced):
-                return _RoundTrip(data, reduced)
-        data = self._write(reduced, format, allows_substitutes=True)
+            validated = self.decode(data, format)
+            if self._is_normalized(value, validated):
+                return _RoundTrip(data, validated)
+
+        data = self._write(validated, format, allows_substitutes=True)
         decoded = self.decode(data, format)
-        if not self._is_normalized(reduced, decoded):
+        # If validation changes the value yet again, the reader wouldn't get what was written.
+        if not self._is_normalized(validated, decoded):
             raise InvalidValueError(_LOSSY_ROUND_TRIP)
         return _RoundTrip(data, decoded)
 
+    def _validate_substitute(self, value: Any, format: Format) -> Any:
+        """Convert a value that may have dicts or ORM objects in place of records."""
+        # Try pydantic first, because its validators may expect the original ORM object.
+        if self._pydantic is not None:
+            validated = self._pydantic.from_attributes(value)
+            if validated is not None:
+                return validated
+        data = self._write(value, format, allows_substitutes=True)
+        return self.decode(data, format)
+
     def _is_normalized(self, value: Any, decoded: Any) -> bool:
         """Return whether a value survived validation unchanged. Raise if it was corrupted."""
-        found = list(differences(value, decoded, self.shape)) if self._may_change else []
-        for path, is_corrupted in found:
+        if not self._may_change:
+            return True
+        changes = list(differences(value, decoded, self.shape))
+        for path, is_corrupted in changes:
             if is_corrupted:
                 raise InvalidValueError(_LOSSY_ROUND_TRIP, path)
-        return not found
+        return not changes
 
     def _write(self, value: Any, format: Format, *, allows_substitutes: bool) -> bytes:
+        """Encode a value without validating it, or raise `InvalidValueError`."""
         if self.is_primitive and format == "msgpack":
             # Try msgspec directly, and fall back to the custom writer for subclasses such as
             # numpy.float64 and for dict keys that could be mistaken for type tags.
@@ -225,7 +249,8 @@ class Codec(Generic[T]):
             except ENCODE_ERRORS:
                 pass
             else:
-                if not (self._may_have_tags and MARKER in data):
+                may_need_escaping = self._may_have_tags and MARKER in data
+                if not may_need_escaping:
                     return data
         writer = ValueWriter(format, _write_model, allows_substitutes=allows_substitutes)
         try:
@@ -240,15 +265,16 @@ class Codec(Generic[T]):
             raise InvalidValueError(_PACK_PROBLEMS.get(type(error), str(error))) from None
 
     def _wrong_type(self, where: str, value: Any, error: InvalidValueError) -> TypeError:
-        expected, found = type_name(self.hint), type(value).__name__
+        expected = type_name(self.hint)
+        actual = type(value).__name__
         if value is None:
-            found = "None (a function passed to `update` must return the new value)"
+            actual = "None (a function passed to `update` must return the new value)"
         if self.hint is Any:
             problem = f"cannot encode the value: {error}"
-        elif found == expected:
-            problem = f"invalid {found}: {error}"
+        elif actual == expected:
+            problem = f"invalid {actual}: {error}"
         else:
-            problem = f"expected {expected}, got {found}: {error}"
+            problem = f"expected {expected}, got {actual}: {error}"
         return TypeError(f"{where}: {problem}" if where else problem)
 
     # Decoding.
@@ -267,7 +293,10 @@ class Codec(Generic[T]):
         """
         is_json = format == "json"
         try:
-            has_tags = (is_json or self._may_have_tags) and not is_foreign and MARKER in bytes(data)
+            may_have_tags = (is_json or self._may_have_tags) and not is_foreign
+            has_tags = may_have_tags and MARKER in bytes(data)
+            # In the common case, msgspec parses and validates in a single pass. Otherwise, we need
+            # the plain data as an intermediate step.
             if self._pydantic is None and not has_tags and format != "document":
                 value: T = self._json(data) if is_json else self._msgpack(data)
                 return value
@@ -275,6 +304,8 @@ class Codec(Generic[T]):
         except MicroosError:
             raise
         except Exception as error:
+            # A validator may raise anything, and may quote its input. Parse the data without
+            # validating it, to learn which words must be redacted from the message.
             plain = None
             with suppress(*DECODE_ERRORS):
                 plain = msgspec.json.decode(data) if is_json else msgspec.msgpack.decode(data)
@@ -294,11 +325,14 @@ class Codec(Generic[T]):
             if has_tags and self._has_models:
                 validate = partial(self._validate, format=format, strict=strict)
                 value = _validate_models(plain, format, validate)
+            elif has_tags:
+                value = self._validate(resolve_tags(plain), format, strict)
             else:
-                value = self._validate(resolve_tags(plain) if has_tags else plain, format, strict)
+                value = self._validate(plain, format, strict)
         except (InvalidValueError, MicroosError):
             raise
         except Exception as error:
+            # Don't chain the original error, whose message may quote the value.
             raise redact_error(error, plain) from None
         return value
 
@@ -315,6 +349,15 @@ class Codec(Generic[T]):
         )
 
 
+def _excluded_fields(shapes: Iterable[Shape]) -> list[str]:
+    """Return the qualified names of the fields that are declared with `Field(exclude=True)`."""
+    names = []
+    for shape in shapes:
+        excluded = [field for field in shape.fields.values() if field.is_excluded]
+        names += [f"{shape.cls.__name__}.{field.name}" for field in excluded]
+    return names
+
+
 def _is_primitive(shape: Shape) -> bool:
     if shape.kind == "union":
         # Union members may be indistinguishable without type tags.
@@ -322,21 +365,36 @@ def _is_primitive(shape: Shape) -> bool:
     return shape.kind != "record" and shape.cls in (*PRIMITIVES, list, tuple, set, frozenset, dict)
 
 
+def _required_libraries(shape: Shape) -> set[str]:
+    """Return the libraries that the parts of a type outside of its pydantic models require."""
+    required: set[str] = set()
+    for part in shape.walk(into_models=False):
+        if not part.is_pydantic:
+            required |= part.requires
+        if part.is_table and not shape.is_table:
+            # Only `model_validate` validates a table, and msgspec's decode hook can call it for
+            # each row.
+            required.add("msgspec")
+    return required
+
+
 def _pydantic_validator(hint: Any, shape: Shape) -> Any:
-    """Return the pydantic validator for a type, or None if msgspec validates it."""
-    outer = list(shape.walk(into_models=False))
-    requires = {library for each in outer if not each.is_pydantic for library in each.requires}
-    if not shape.is_table and any(each.is_table for each in outer):
-        requires.add("msgspec")  # msgspec's decode hook can call `model_validate` for each row.
-    if "pydantic" not in requires and (
-        "msgspec" in requires or not any(each.is_pydantic for each in outer)
-    ):
+    """Return the pydantic validator for a type, or None if msgspec validates it.
+
+    Either library can validate a container of pydantic models, because msgspec hands each model to
+    `_decode_custom`. We prefer pydantic for those, unless another part of the type rules it out.
+    """
+    required = _required_libraries(shape)
+    if "msgspec" in required:
+        if "pydantic" in required:
+            raise TypeError(
+                "pydantic annotations cannot be combined with msgspec-only features (Structs, "
+                "attrs classes, msgspec.Meta, init=False fields or SQLModel tables)"
+            )
         return None
-    if "msgspec" in requires:
-        raise TypeError(
-            "pydantic annotations cannot be combined with msgspec-only features (Structs, attrs "
-            "classes, msgspec.Meta, init=False fields or SQLModel tables)"
-        )
+    has_models = any(part.is_pydantic for part in shape.walk(into_models=False))
+    if "pydantic" not in required and not has_models:
+        return None
     try:
         from microos._values.pydantic_support import PydanticValidator
     except ImportError:
@@ -344,7 +402,7 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
     try:
         return PydanticValidator(hint, shape)
     except TypeError:
-        if "pydantic" in requires or shape.is_pydantic:
+        if "pydantic" in required or shape.is_pydantic:
             raise
         return None  # For example, pydantic rejects `typing.TypedDict` on Python 3.11.
 
@@ -373,15 +431,21 @@ def _primitive_base(cls: Any) -> Any:
 
 
 def _write_model(model: Any, format: Format) -> Any:
+    """Convert a record that has no declared type to plain data, with its own class's codec."""
     try:
         data = codec_of(type(model), "a value").encode_argument(model, "", format)
     except TypeError as error:
-        cause = error.__cause__
-        raise cause if isinstance(cause, InvalidValueError) else error from None
+        # Unwrap the error, because the codec of the enclosing value will wrap it again.
+        if isinstance(error.__cause__, InvalidValueError):
+            raise error.__cause__ from None
+        raise error from None
     return msgspec.json.decode(data) if format == "json" else msgspec.msgpack.decode(data)
 
 
 # Unset fields.
+
+_MarkedModel = tuple[dict[str, Any], Any]
+"""An encoded map that lists unset fields, and the model that it was decoded to."""
 
 
 def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any]) -> Any:
@@ -394,75 +458,118 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
     left at their default values. Later passes add back any field whose local default differs from
     the transmitted value.
     """
-    writer, marked = ValueWriter(format, _write_model), collect_unset_maps(plain, [])
-    omit = {
-        (id(fields), key)
-        for fields in marked
-        for key, is_default in fields[UNSET].items()
-        if is_default and key in fields
-    }
+    writer = ValueWriter(format, _write_model)
+    marked_maps = collect_unset_maps(plain, [])
+    omitted = _fields_at_default(marked_maps)
+    # Each pass omits fewer fields than the one before, so the loop terminates.
     while True:
         try:
-            value = validate(resolve_tags(plain, omit))
+            value = validate(resolve_tags(plain, omitted))
         except (InvalidValueError, *DECODE_ERRORS) as error:
-            if not omit:
+            if not omitted:
                 raise
-            try:  # The receiver's schema may require a field that is optional for the sender.
-                value, omit = validate(resolve_tags(plain)), set()
+            # The receiver's schema may require a field that is optional for the sender.
+            try:
+                value = validate(resolve_tags(plain))
             except (InvalidValueError, *DECODE_ERRORS):
                 raise error from None
-        models, restored = list(_models(plain, value, writer)) if marked else [], set()
-        for fields, model in models:
-            for key, field in shape_of_value(model).fields.items():
-                if (id(fields), key) in omit:
-                    default = writer.write(getattr(model, field.name), field.shape)
-                    # Also compare the reprs, because NaN is not equal to itself.
-                    if default == fields[key] or repr(default) == repr(fields[key]):
-                        restored.add((id(fields), key))
-        if restored == omit:
+            omitted = set()
+        models = list(_marked_models(plain, value, writer)) if marked_maps else []
+        restored = _restored_fields(models, omitted, writer)
+        if restored == omitted:
             break
-        omit = restored
-    for fields, model in models:
+        omitted = restored
+
+    # pydantic regards the fields that we added back as set, although the sender never set them.
+    for encoded, model in models:
         declared = shape_of_value(model).fields
-        model.model_fields_set.difference_update(
-            declared[key].name for key in fields[UNSET] if key in declared
-        )
+        unset_names = [declared[key].name for key in encoded[UNSET] if key in declared]
+        model.model_fields_set.difference_update(unset_names)
     return value
 
 
-def _models(plain: Any, value: Any, writer: ValueWriter) -> Iterator[tuple[dict[str, Any], Any]]:
-    """Yield each encoded map that lists unset fields, paired with its decoded model."""
+def _fields_at_default(marked_maps: list[dict[str, Any]]) -> set[tuple[int, str]]:
+    """Return the fields that, according to the sender, still have their default values."""
+    fields = set()
+    for encoded in marked_maps:
+        for key, is_default in encoded[UNSET].items():
+            if is_default and key in encoded:
+                fields.add((id(encoded), key))
+    return fields
+
+
+def _restored_fields(
+    models: list[_MarkedModel], omitted: FieldIds, writer: ValueWriter
+) -> set[tuple[int, str]]:
+    """Return the omitted fields whose local default turned out to be the transmitted value."""
+    restored = set()
+    for encoded, model in models:
+        for key, field in shape_of_value(model).fields.items():
+            if (id(encoded), key) not in omitted:
+                continue
+            default = writer.write(getattr(model, field.name), field.shape)
+            # Also compare the reprs, because NaN is not equal to itself.
+            if default == encoded[key] or repr(default) == repr(encoded[key]):
+                restored.add((id(encoded), key))
+    return restored
+
+
+def _marked_models(plain: Any, value: Any, writer: ValueWriter) -> Iterator[_MarkedModel]:
+    """Find the models with unset fields, by walking plain data and its decoded value together."""
     shape = shape_of_value(value)
-    if shape.is_root_model:
-        yield from _models(plain, value.root, writer)
+    if shape.is_root_model:  # It is encoded as its root, without a map of its own.
+        yield from _marked_models(plain, value.root, writer)
         return
     if shape.is_model and type(plain) is dict and UNSET in plain:
         yield plain, value
     if is_tag(plain):
-        ((name, plain),) = plain.items()
-        if name == PREFIX + "dict" and isinstance(value, Mapping):
-            value = list(value.items())
-    pairs: Any
-    if shape.kind == "dict" and type(plain) is dict:
-        items = [item for key, item in plain.items() if key != UNSET]
-        if all(key in plain for key in value):  # A TypedDict may have reordered its keys.
-            items = [plain[key] for key in value]
-        pairs = zip(items, value.values(), strict=False)
-    elif type(plain) is dict:
-        nested = [f for f in shape.fields.values() if type(plain.get(f.key)) in (dict, list)]
-        pairs = [(plain[f.key], getattr(value, f.name, None)) for f in nested]
-    elif type(plain) is list and isinstance(value, msgspec.Struct):
-        pairs = zip(reversed(plain), reversed(msgspec.structs.astuple(value)), strict=False)
-    elif type(plain) is list and isinstance(value, set | frozenset):
-        members = {repr(writer.write(item, shape_of_value(item))): item for item in value}
-        pairs = ((inner, members.get(repr(inner))) for inner in plain)
-    elif type(plain) is list and isinstance(value, Sequence):
-        pairs = zip(plain, value, strict=False)
+        ((tag_name, plain),) = plain.items()
+        if tag_name == PREFIX + "dict" and isinstance(value, Mapping):
+            value = list(value.items())  # This tag contains a list of key-value pairs.
+
+    if type(plain) is dict:
+        children = _match_map_entries(plain, value, shape)
+    elif type(plain) is list:
+        children = _match_list_items(plain, value, writer)
     else:
         return
-    for inner, item in pairs:
-        if inner and type(inner) in (dict, list):
-            yield from _models(inner, item, writer)
+    for plain_child, child in children:
+        if plain_child and type(plain_child) in (dict, list):
+            yield from _marked_models(plain_child, child, writer)
+
+
+def _match_map_entries(
+    plain: dict[Any, Any], value: Any, shape: Shape
+) -> Iterable[tuple[Any, Any]]:
+    """Pair the entries of an encoded map with the parts of the dict or record that it became."""
+    if shape.kind == "dict":
+        if all(key in plain for key in value):  # A TypedDict may have reordered its keys.
+            entries = [plain[key] for key in value]
+        else:  # Validation converted the keys, so we can only go by position.
+            entries = [entry for key, entry in plain.items() if key != UNSET]
+        return zip(entries, value.values(), strict=False)
+    pairs = []
+    for key, field in shape.fields.items():
+        entry = plain.get(key)
+        if type(entry) in (dict, list):
+            pairs.append((entry, getattr(value, field.name, None)))
+    return pairs
+
+
+def _match_list_items(
+    plain: list[Any], value: Any, writer: ValueWriter
+) -> Iterable[tuple[Any, Any]]:
+    """Pair the items of an encoded list with the parts of the value that it became."""
+    if isinstance(value, msgspec.Struct):
+        # An `array_like` Struct may start with its tag, so align the two at their ends.
+        return zip(reversed(plain), reversed(msgspec.structs.astuple(value)), strict=False)
+    if isinstance(value, set | frozenset):
+        # A set has no order, so recognize each member by its encoding.
+        members = {repr(writer.write(item, shape_of_value(item))): item for item in value}
+        return ((item, members.get(repr(item))) for item in plain)
+    if isinstance(value, Sequence):
+        return zip(plain, value, strict=False)
+    return ()
 
 
 # JSON schemas.
@@ -499,8 +606,10 @@ def _hoist_definitions(part: Any, definitions: dict[str, Any]) -> None:
     """Move the `$defs` that pydantic nests in its schemas into the shared `definitions`."""
     if isinstance(part, dict):
         definitions.update(part.pop("$defs", {}))
-    if isinstance(part, dict | list):
-        for child in part.values() if isinstance(part, dict) else part:
+        for child in part.values():
+            _hoist_definitions(child, definitions)
+    elif isinstance(part, list):
+        for child in part:
             _hoist_definitions(child, definitions)
 
 

@@ -46,14 +46,19 @@ def redact_input(message: str, plain: Any) -> str:
 
     def redact(word: re.Match[str]) -> str:
         letters = _normalize(word[0])
-        return "..." if len(letters) > 3 and letters in leaves else word[0]
+        # Short words such as "is" would match almost any input by chance.
+        is_from_input = len(letters) > 3 and letters in leaves
+        return "..." if is_from_input else word[0]
 
     return _WORD.sub(redact, message)
 
 
 def _leaves(plain: Any) -> Iterator[str]:
-    if isinstance(plain, dict | list | tuple | set):
-        for item in plain.values() if isinstance(plain, dict) else plain:
+    if isinstance(plain, dict):
+        for item in plain.values():
+            yield from _leaves(item)
+    elif isinstance(plain, list | tuple | set):
+        for item in plain:
             yield from _leaves(item)
     else:
         yield str(plain)
@@ -68,16 +73,32 @@ def redact_error(error: Exception, plain: Any = None) -> InvalidValueError:
     if isinstance(error, AssertionError) and str(error):
         return InvalidValueError(redact_input(str(error), plain))
     if not isinstance(error, msgspec.DecodeError):
+        # The message of an arbitrary exception could contain anything, so keep only its type.
         return InvalidValueError(f"validation raised {type(error).__name__}")
-    if isinstance(error.__cause__, InvalidValueError):  # Raised by a nested pydantic model.
-        problem, inner_path = error.__cause__.problem, error.__cause__.path[1:]
-        text = problem + str(error).removeprefix(str(error.__cause__))
-    else:
-        text, inner_path = str(error), ""
-    # Split from the right, because the separator may also occur in a quoted value.
-    found = re.fullmatch(r"(.*) - at (`key` in )?`(\$[^`]*)`", text, re.DOTALL)
-    problem, is_key, path = found.groups() if found else (text, None, "$")
+
+    cause = error.__cause__
+    message = str(error)
+    inner_path = ""
+    if isinstance(cause, InvalidValueError):
+        # A nested pydantic model raised this, and msgspec appended the model's own location. Take
+        # the location within the model out of the message, so that the two can be joined.
+        message = cause.problem + message.removeprefix(str(cause))
+        inner_path = cause.path.removeprefix("$")
+
+    problem, path, is_key = _split_location(message)
     problem = _QUOTES_INPUT.sub(r"\1", problem)
-    if error.__cause__ is not None and not inner_path:  # A custom message from `__post_init__`.
+    if cause is not None and not inner_path:  # A custom message from `__post_init__`.
         problem = redact_input(problem, plain)
-    return InvalidValueError(f"{problem} as a key" if is_key else problem, path + inner_path)
+    if is_key:
+        problem += " as a key"
+    return InvalidValueError(problem, path + inner_path)
+
+
+def _split_location(message: str) -> tuple[str, str, bool]:
+    """Split a msgspec message into the problem, its path, and whether it concerns a dict key."""
+    # The first group is greedy, because the separator may also occur in a quoted value.
+    match = re.fullmatch(r"(.*) - at (`key` in )?`(\$[^`]*)`", message, re.DOTALL)
+    if match is None:
+        return message, "$", False
+    problem, key_marker, path = match.groups()
+    return problem, path, key_marker is not None

@@ -54,14 +54,15 @@ class PydanticValidator:
                     _check_fields(model)
         except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
             raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
+
         validator = self._adapter.validator
         self._validate = hint.model_validate if shape.is_table else validator.validate_python
         schemas = list(_nodes(self._adapter.core_schema))
         self._is_strict = any(schema.get("strict") is True for schema in schemas)
         self.may_change = self._is_strict or any(map(_may_change, schemas))
         """Whether a valid value might change in a round trip."""
-        self._names = {field.name for each in shape.walk() for field in each.fields.values()}
-        self._names |= {key for each in shape.walk() for key in each.fields}
+        self._field_names = _names_and_keys_of_fields(shape)
+        """The names that may appear in the path of an error, as opposed to dict keys."""
         # A field whose only alias is an `AliasPath` is serialized under its field name.
         has_paths = any(isinstance(schema.get("validation_alias"), list) for schema in schemas)
         self._options: dict[str, Any] = {"by_name": True} if has_paths else {}
@@ -73,14 +74,19 @@ class PydanticValidator:
                 return self._validate_strict(plain)
             return self._validate(plain, **self._options)
         except pydantic.ValidationError as error:
-            found = [self._redact(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
-        if len(found) == 1:
-            raise found[0]
-        others = "; ".join(dict.fromkeys(map(str, found[1:])))
-        raise InvalidValueError(f"{found[0].problem} (also: {others})", found[0].path)
+            errors = [self._redact(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
+        # Raise outside of the `except` block, so that pydantic's error, which quotes the input,
+        # doesn't become the context of ours.
+        first, *others = errors
+        if not others:
+            raise first
+        distinct_others = "; ".join(dict.fromkeys(map(str, others)))
+        raise InvalidValueError(f"{first.problem} (also: {distinct_others})", first.path)
 
     def _validate_strict(self, plain: Any) -> Any:
         """Validate in strict mode, but accept the serialized form of types such as `UUID`."""
+        # Strict mode accepts serialized forms only in JSON input, so that is the second attempt.
+        # The first one gets a copy, because validators may mutate their input.
         attempts = [partial(self._validate, deepcopy(plain))]
         with suppress(pydantic_core.PydanticSerializationError):  # JSON can't represent raw bytes.
             attempts.append(partial(self._adapter.validate_json, pydantic_core.to_json(plain)))
@@ -99,20 +105,30 @@ class PydanticValidator:
             return self._validate(value, from_attributes=True, **self._options)
 
     def _redact(self, error: pydantic_core.ErrorDetails, plain: Any) -> InvalidValueError:
-        problem, path = error["msg"], "$"
+        problem = error["msg"]
         if error["type"] not in _FIXED_MESSAGES:
             problem = redact_input(problem, error["input"])
-        # In addition to field names, pydantic's error location includes union member labels and
-        # dict keys. The keys are user data and must be redacted.
-        for index, step in enumerate(error["loc"], 1):
-            is_field = step in self._names or (
-                index == len(error["loc"]) and error["type"] in ("missing", "extra_forbidden")
-            )
+        return InvalidValueError(problem, self._redacted_path(error, plain))
+
+    def _redacted_path(self, error: pydantic_core.ErrorDetails, plain: Any) -> str:
+        """Return the path of an error, such as `$.items[0].price`.
+
+        Besides field names and list indexes, pydantic's location includes dict keys, which are user
+        data and must be redacted, and the labels of union members, which we skip. To tell these
+        apart, we follow the location through the input.
+        """
+        path = "$"
+        location = error["loc"]
+        ends_with_field = error["type"] in ("missing", "extra_forbidden")
+        for depth, step in enumerate(location, 1):
+            is_field = step in self._field_names or (ends_with_field and depth == len(location))
             if isinstance(plain, list | tuple) and isinstance(step, int):
-                path, plain = f"{path}[{step}]", plain[step] if step < len(plain) else None
+                path += f"[{step}]"
+                plain = plain[step] if step < len(plain) else None
             elif isinstance(plain, dict) and (is_field or step in plain):
-                path, plain = path + (f".{step}" if is_field else "[...]"), plain.get(step)
-        return InvalidValueError(problem, path)
+                path += f".{step}" if is_field else "[...]"
+                plain = plain.get(step)
+        return path
 
     def render(self, value: Any) -> bytes:
         """Render a value as JSON, the way that pydantic would for an HTTP client."""
@@ -134,6 +150,14 @@ class _LenientSchema(GenerateJsonSchema):
 
     def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
         return {}
+
+
+def _names_and_keys_of_fields(shape: Shape) -> set[str]:
+    names: set[str] = set()
+    for part in shape.walk():
+        for key, field in part.fields.items():
+            names.update((key, field.name))
+    return names
 
 
 def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
@@ -170,13 +194,15 @@ def _check_serializable(shape: Shape, where: str, root: Shape | None = None) -> 
     for inner in shape.walk(into_models=False):
         if inner.is_table and inner is not root:
             raise TypeError(f"{where} is a SQLModel table, which pydantic does not validate")
-        if inner.kind == "custom":
-            schema = _adapter(inner).core_schema
-            if schema["type"] == "generator" or (
-                schema["type"] in ("is-instance", "is-subclass", "callable")
-                and "serialization" not in schema
-            ):
-                raise TypeError(f"{where} has no serializer")
+        if inner.kind == "custom" and not _has_serializer(inner):
+            raise TypeError(f"{where} has no serializer")
+
+
+def _has_serializer(shape: Shape) -> bool:
+    schema = _adapter(shape).core_schema
+    if schema["type"] in ("is-instance", "is-subclass", "callable"):
+        return "serialization" in schema
+    return bool(schema["type"] != "generator")
 
 
 @lru_cache(1024)

@@ -108,14 +108,17 @@ class Shape:
 
     def walk(self, *, into_models: bool = True) -> Iterator[Shape]:
         """Yield this shape and every nested shape, without duplicates."""
-        seen, pending = {self}, [self]
-        for shape in pending:
+        seen = {self}
+        pending = [self]
+        for shape in pending:  # The list grows while we iterate over it.
             yield shape
-            if into_models or not shape.is_pydantic:
-                for inner in (*shape.parts, *(field.shape for field in shape.fields.values())):
-                    if inner not in seen:
-                        seen.add(inner)
-                        pending.append(inner)
+            if shape.is_pydantic and not into_models:
+                continue
+            field_shapes = [field.shape for field in shape.fields.values()]
+            for inner in shape.parts + field_shapes:
+                if inner not in seen:
+                    seen.add(inner)
+                    pending.append(inner)
 
 
 ANY = Shape("any")
@@ -191,21 +194,32 @@ def _changes_serialization(annotation: Any) -> bool:
 
 
 class _ShapeBuilder:
+    """Builds the shape of one type hint.
+
+    A record or an alias is added to `_named` before its contents are visited. If it refers to
+    itself, the inner reference therefore finds the unfinished shape instead of recursing forever.
+    """
+
     def __init__(self) -> None:
         self._named: list[tuple[Any, Shape]] = []
         """The records and aliases seen so far. This is a list because hints may be unhashable."""
         self._open_aliases: list[Any] = []
+        """The aliases whose values are being visited, with the innermost last."""
 
     def shape(self, hint: Any) -> Shape:
-        origin, arguments = get_origin(hint) or hint, get_args(hint)
+        """Return the shape of a hint. This handles `typing`'s constructs, and delegates types."""
+        origin = get_origin(hint) or hint
+        arguments = get_args(hint)
         if hint is None:
             return Shape("scalar", NoneType)
         if hint is Any or hint is object:
             return ANY
         if isinstance(hint, TypeVar):
             return self.shape(hint.__bound__ or Any)
-        if isinstance(hint, str | ForwardRef):
-            return self._reference(hint if isinstance(hint, str) else hint.__forward_arg__)
+        if isinstance(hint, str):
+            return self._reference(hint)
+        if isinstance(hint, ForwardRef):
+            return self._reference(hint.__forward_arg__)
         if origin is Annotated:
             return self._annotated(hint, arguments[0], arguments[1:])
         if origin in (Union, UnionType):
@@ -219,8 +233,12 @@ class _ShapeBuilder:
             return self._recursive_generic(hint.type_ref)
         if type(origin).__name__.endswith("SpecialForm"):
             return self.shape(arguments[0] if arguments else Any)  # Final, NotRequired, ReadOnly.
-        for known, shape in self._named:
-            if known == hint:
+        return self._type(hint, origin, arguments)
+
+    def _type(self, hint: Any, origin: Any, arguments: tuple[Any, ...]) -> Shape:
+        """Return the shape of a class or an alias, reusing it if we have seen the hint before."""
+        for seen_hint, shape in self._named:
+            if seen_hint == hint:
                 if origin in self._open_aliases:
                     shape.requires.add("pydantic")  # msgspec cannot validate recursive aliases.
                 return shape
@@ -243,7 +261,8 @@ class _ShapeBuilder:
 
     def _recursive_generic(self, type_ref: str) -> Shape:
         """Resolve pydantic's placeholder for a generic model within that model's own fields."""
-        for shape in reversed([shape for _, shape in self._named]):
+        # The reference has the form `module.Model:ID[arguments]`, with the `id` of the class.
+        for _, shape in self._named[::-1]:
             if type_ref.partition("[")[0].endswith(f":{id(shape.instance_of)}"):
                 return shape
         return ANY
@@ -258,10 +277,12 @@ class _ShapeBuilder:
         return shape
 
     def _annotated(self, hint: Any, inner: Any, annotations: Collection[Any]) -> Shape:
+        # `Field(...)` keeps further annotations in its `metadata`.
         nested = [each for outer in annotations for each in getattr(outer, "metadata", ())]
         if any(map(_changes_serialization, (*annotations, *nested))):
             shape = self._custom(hint, self.shape(inner).cls)
         else:
+            # Wrap the inner shape, which may be shared, so that `requires` applies only here.
             shape = Shape("union", parts=[self.shape(inner)])
         if any(map(_is_for_pydantic, annotations)):
             shape.requires.add("pydantic")
@@ -283,25 +304,28 @@ class _ShapeBuilder:
             return self._custom(hint, cls)
         if issubclass(cls, SCALARS):
             return Shape("scalar", cls)
-        names = _field_names(cls)
-        if names is not None:
-            return self._record(hint, cls, arguments, names)
+        keys_by_name = _field_names(cls)
+        if keys_by_name is not None:
+            return self._record(hint, cls, arguments, keys_by_name)
+
+        # Missing type arguments, as in a bare `dict` or `list`, stand for `Any`.
         parts = [self.shape(argument) for argument in arguments if argument is not ...]
-        if issubclass(cls, tuple) and arguments and ... not in arguments:
+        has_fixed_length = bool(arguments) and ... not in arguments
+        if issubclass(cls, tuple) and has_fixed_length:
             return Shape("tuple", cls, parts)
         if issubclass(cls, Mapping):
-            return Shape("dict", cls, [*parts, ANY, ANY][:2])
-        if issubclass(cls, Collection) and (
-            issubclass(cls, list | tuple | set | frozenset)
-            or cls.__module__.startswith("collections")
-        ):
+            padded = [*parts, ANY, ANY]
+            return Shape("dict", cls, padded[:2])
+        if _is_standard_collection(cls):
             return Shape("list", cls, parts[:1] or [ANY])
         return self._custom(hint, cls)
 
     def _record(
         self, hint: Any, cls: Any, arguments: tuple[Any, ...], keys: Mapping[str, str]
     ) -> Shape:
-        shape = Shape("record", dict if issubclass(cls, dict) else cls)
+        """Return the shape of a class with fields that isn't pydantic's."""
+        runtime_class = dict if issubclass(cls, dict) else cls  # A TypedDict's values are dicts.
+        shape = Shape("record", runtime_class)
         self._named.append((hint, shape))
         try:
             hints = get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
@@ -317,19 +341,15 @@ class _ShapeBuilder:
                 )
             inner = self.shape(_substitute(hints.get(name, Any), variables))
             shape.fields[key] = RecordField(name, key, inner)
-        if issubclass(cls, tuple):
-            shape.kind, shape.parts = "tuple", [field.shape for field in shape.fields.values()]
-        elif issubclass(cls, msgspec.Struct) or hasattr(cls, "__attrs_attrs__"):
-            shape.requires.add("msgspec")
-        elif dataclasses.is_dataclass(cls):
-            for field in dataclasses.fields(cls):
-                if type(field.default).__name__ == "FieldInfo":
-                    shape.requires.add("pydantic")
-                if not field.init:
-                    shape.requires.add("msgspec")  # pydantic would reset the field.
+        if issubclass(cls, tuple):  # A NamedTuple is encoded by position.
+            shape.kind = "tuple"
+            shape.parts = [field.shape for field in shape.fields.values()]
+        else:
+            shape.requires |= _libraries_for_record(cls)
         return shape
 
     def _model(self, hint: Any, cls: Any, arguments: tuple[Any, ...]) -> Shape:
+        """Return the shape of a pydantic model or a pydantic dataclass."""
         shape = Shape("record", cls)
         shape.is_pydantic = True
         self._named.append((hint, shape))
@@ -339,12 +359,8 @@ class _ShapeBuilder:
             shape.is_table = bool(cls.model_config.get("table"))
             shape.is_root_model = cls.__pydantic_root_model__
             shape.instance_of = cls.__pydantic_generic_metadata__["origin"] or cls
-        decorators = cls.__pydantic_decorators__
-        shape.serialized = frozenset(
-            [WHOLE_MODEL]
-            if decorators.model_serializers
-            else (name for s in decorators.field_serializers.values() for name in s.info.fields)
-        )
+        shape.serialized = _fields_with_serializers(cls)
+
         config = cls.model_config if shape.is_model else cls.__pydantic_config__
         variables = _type_variables(cls, arguments)
         for name, info in cls.__pydantic_fields__.items():
@@ -356,6 +372,37 @@ class _ShapeBuilder:
         return shape
 
 
+def _is_standard_collection(cls: Any) -> bool:
+    """Return whether a class is a built-in collection, or one from the `collections` package."""
+    if issubclass(cls, list | tuple | set | frozenset):
+        return True
+    return issubclass(cls, Collection) and cls.__module__.startswith("collections")
+
+
+def _libraries_for_record(cls: Any) -> set[str]:
+    """Return the libraries that are required to validate a record class that isn't pydantic's."""
+    if issubclass(cls, msgspec.Struct) or hasattr(cls, "__attrs_attrs__"):
+        return {"msgspec"}
+    libraries = set()
+    if dataclasses.is_dataclass(cls):
+        for field in dataclasses.fields(cls):
+            if type(field.default).__name__ == "FieldInfo":  # The default is pydantic's `Field`.
+                libraries.add("pydantic")
+            if not field.init:
+                libraries.add("msgspec")  # pydantic would reset the field.
+    return libraries
+
+
+def _fields_with_serializers(model: Any) -> frozenset[str]:
+    decorators = model.__pydantic_decorators__
+    if decorators.model_serializers:
+        return frozenset([WHOLE_MODEL])
+    names: set[str] = set()
+    for serializer in decorators.field_serializers.values():
+        names.update(serializer.info.fields)
+    return frozenset(names)
+
+
 def _field_names(cls: Any) -> dict[str, str] | None:
     """Map a record class's attribute names to their serialized keys, or return None."""
     if issubclass(cls, msgspec.Struct):
@@ -365,9 +412,9 @@ def _field_names(cls: Any) -> dict[str, str] | None:
         names = (field.name for field in dataclasses.fields(cls))
     elif hasattr(cls, "__attrs_attrs__"):
         names = (field.name for field in cls.__attrs_attrs__)
-    elif issubclass(cls, dict) and hasattr(cls, "__total__"):
+    elif issubclass(cls, dict) and hasattr(cls, "__total__"):  # A TypedDict.
         names = cls.__annotations__
-    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
+    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):  # A NamedTuple.
         names = cls._fields
     else:
         return None
@@ -392,13 +439,13 @@ def _validation_key(name: str, info: Any) -> str:
 
 def _type_variables(cls: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
     """Map the type variables of a generic class and its bases to their arguments."""
-    own = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
+    declared = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
     inherited: dict[Any, Any] = {}
     for base in vars(cls).get("__orig_bases__", ()):
         if isinstance(get_origin(base), type):
-            given = tuple(_substitute(argument, own) for argument in get_args(base))
-            inherited |= _type_variables(get_origin(base), given)
-    return inherited | own
+            base_arguments = tuple(_substitute(argument, declared) for argument in get_args(base))
+            inherited |= _type_variables(get_origin(base), base_arguments)
+    return inherited | declared
 
 
 def _substitute(hint: Any, variables: Mapping[Any, Any]) -> Any:

@@ -71,7 +71,7 @@ def resolve_tags(plain: Any, omit: FieldIds = ()) -> Any:
         return [resolve_tags(item, omit) if type(item) in _NESTED else item for item in plain]
     if type(plain) is not dict:
         return plain
-    if len(plain) == 1:
+    if len(plain) == 1:  # This is `is_tag`, inlined because it runs for every map.
         ((key, content),) = plain.items()
         if key in _PARSERS:
             return _PARSERS[key](resolve_tags(content, omit))
@@ -85,18 +85,18 @@ def resolve_tags(plain: Any, omit: FieldIds = ()) -> Any:
     return copy
 
 
-def collect_unset_maps(plain: Any, found: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
-    """Collect the nested maps that list unset fields into `found`, and return it."""
+def collect_unset_maps(plain: Any, maps: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
+    """Collect the nested maps that list unset fields into `maps`, and return it."""
     if type(plain) is dict:
         if UNSET in plain:
-            found.append(plain)
+            maps.append(plain)
         plain = plain.values()
     elif type(plain) is not list:
-        return found
+        return maps
     for item in plain:
         if type(item) in _NESTED:
-            collect_unset_maps(item, found)
-    return found
+            collect_unset_maps(item, maps)
+    return maps
 
 
 def mark_as_set(fields: dict[str, Any], key: str) -> None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from itertools import chain
 from math import isfinite
 from types import NoneType
 from typing import Any, Literal, get_origin
@@ -67,26 +68,33 @@ class ValueWriter:
         Raises:
             InvalidValueError: If the value contains an object that can't be encoded.
         """
+        # An optional type, an alias and an `Annotated` type are unions with a single member.
         while shape.kind == "union" and len(shape.parts) == 1:
             shape = shape.parts[0]
-        kind, cls = shape.kind, type(value)
+        kind = shape.kind
+        cls = type(value)
+        # This comes first, because a custom serializer also applies to primitives.
         if kind == "custom" and value is not None:
             return self._custom(value, shape, is_ambiguous)
         if cls in self._verbatim:
             return value
         if kind == "union":
             return self._union(value, shape)
+        # Each `cls is` test below is only a shortcut past the slower test that follows it.
         if kind == "record" and (cls is shape.cls or not isinstance(value, SCALARS)):
             return self._record(value, shape)
         if kind == "dict" and (cls is dict or isinstance(value, Mapping)):
             return self._dict(value, *shape.parts)
         if kind in ("list", "tuple") and (cls is list or _is_array(value)):
             return self._array(value, shape, is_ambiguous)
+        # What remains is a scalar, has no declared type, or doesn't match it. We write a mismatched
+        # value as what it is, and leave it to the validator to convert or reject it.
         if isinstance(value, SCALARS):
             return self._scalar(value, is_ambiguous or kind == "any")
         return self._untyped(value)
 
     def _untyped(self, value: Any) -> Any:
+        """Convert a value according to its own class."""
         shape = shape_of_value(value)
         if shape.is_pydantic or has_post_init(shape.cls):
             return self._write_model(value, self._format)
@@ -101,47 +109,64 @@ class ValueWriter:
         member = member_for(value, shape)
         if member is not None:
             return self.write(value, member, is_ambiguous=True)
-        records = [each for each in members_of(shape) if each.kind == "record"]
+
+        # The value isn't an instance of any member, but validation may convert it to one. If it
+        # could stand in for a record, we can't tell which, so we allow the fields of them all.
+        members = members_of(shape)
+        records = [each for each in members if each.kind == "record"]
         if records and not isinstance(value, SCALARS) and not _is_array(value):
-            return self._substitute(value, (f for each in records for f in each.fields.values()))
-        for custom in members_of(shape):
-            if custom.kind == "custom":
+            fields = chain.from_iterable(record.fields.values() for record in records)
+            return self._substitute(value, fields)
+        for member in members:
+            if member.kind == "custom":
                 with suppress(InvalidValueError):
-                    return self._custom(value, custom, is_ambiguous=True)
+                    return self._custom(value, member, is_ambiguous=True)
         return self.write(value, ANY)
 
     def _scalar(self, value: Any, is_ambiguous: bool) -> Any:
-        text: str
+        """Convert a scalar that the format can't take verbatim.
+
+        A subclass of a primitive becomes that primitive. The other types become strings, which
+        are tagged if the reader couldn't otherwise tell what they stand for.
+        """
         match value:
             case Enum():
                 return self.write(value.value, ANY)
             case str():
-                return str.__str__(value)
+                return str.__str__(value)  # Bypass any `__str__` that the subclass defines.
             case int():
                 return int(value)
             case float():
-                is_expressible = self._format != "json" or isfinite(value)
-                return float(value) if is_expressible else tag("float", repr(float(value)))
+                if self._format == "json" and not isfinite(value):
+                    return tag("float", repr(float(value)))
+                return float(value)
             case bytes() | bytearray() | memoryview():
                 if self._format == "json":
                     return tag("bytes", b64encode(value).decode())
                 return bytes(value)
-            case datetime() | time():
-                name, text = "datetime" if isinstance(value, date) else "time", value.isoformat()
+            case datetime() | time():  # This must precede `date`, the base class of `datetime`.
+                tag_name = "datetime" if isinstance(value, datetime) else "time"
+                text = value.isoformat()
                 # Some historical time zones have sub-minute UTC offsets, which RFC 3339 can't
-                # represent.
-                is_ambiguous |= bool((value.utcoffset() or timedelta()) % timedelta(minutes=1))
+                # represent. Only the tag's parser accepts them.
+                offset = value.utcoffset()
+                if offset and offset % timedelta(minutes=1):
+                    return tag(tag_name, text)
             case date():
-                name, text = "date", value.isoformat()
+                tag_name = "date"
+                text = value.isoformat()
             case timedelta():
-                exact = timedelta(value.days, value.seconds, value.microseconds)
-                name, text = "timedelta", msgspec.to_builtins(exact)
+                tag_name = "timedelta"
+                without_subclass = timedelta(value.days, value.seconds, value.microseconds)
+                text = msgspec.to_builtins(without_subclass)
             case Decimal():
-                name, text = "decimal", str(value)
+                tag_name = "decimal"
+                text = str(value)
             case _:
                 assert isinstance(value, UUID)
-                name, text = "uuid", str(value)
-        return tag(name, text) if is_ambiguous else text
+                tag_name = "uuid"
+                text = str(value)
+        return tag(tag_name, text) if is_ambiguous else text
 
     def _array(self, value: Collection[Any], shape: Shape, is_ambiguous: bool) -> Any:
         write = self.write
@@ -150,26 +175,37 @@ class ValueWriter:
         else:
             part = shape.parts[0] if shape.kind == "list" else ANY
             items = [write(item, part) for item in value]
-        if is_ambiguous and not isinstance(value, list):
-            for kind in (tuple, set, frozenset):
-                # Records are decoded as dicts, which are unhashable and can't be set members.
-                if isinstance(value, kind) and (kind is tuple or all(map(_stays_hashable, value))):
-                    return tag(kind.__name__, items)
+        if not is_ambiguous or isinstance(value, list):
+            return items
+        if isinstance(value, tuple):
+            return tag("tuple", items)
+        # Records are decoded as dicts, which are unhashable, so a set of them remains a list.
+        if isinstance(value, set | frozenset) and all(map(_stays_hashable, value)):
+            return tag("set" if isinstance(value, set) else "frozenset", items)
         return items
 
-    def _dict(self, value: Mapping[Any, Any], of_keys: Shape, of_values: Shape) -> Any:
+    def _dict(self, value: Mapping[Any, Any], key_shape: Shape, item_shape: Shape) -> Any:
+        """Convert a mapping to a map or, if the format can't express its keys, to tagged pairs."""
         write = self.write
-        keys = [key if type(key) is str else write(key, of_keys, _is_array(key)) for key in value]
-        items = [write(item, of_values) for item in value.values()]
-        kinds = set(map(type, keys))
+        # A tuple or a frozenset needs its tag, because a list couldn't be a key again.
+        keys = [
+            key if type(key) is str else write(key, key_shape, is_ambiguous=_is_array(key))
+            for key in value
+        ]
+        items = [write(item, item_shape) for item in value.values()]
+
+        key_types = set(map(type, keys))
         if self._format == "msgpack":
-            is_expressible = kinds <= _VERBATIM
-        elif [member.cls for member in members_of(of_keys)] == [int] and kinds == {int}:
-            keys, is_expressible = list(map(str, keys)), True
+            is_expressible = key_types <= _VERBATIM
+        elif key_types == {int} and _is_only_int(key_shape):
+            # The declared type tells the reader to convert the strings back.
+            keys = list(map(str, keys))
+            is_expressible = True
         else:
-            is_expressible = kinds <= {str}
+            is_expressible = key_types <= {str}
         if not is_expressible:
             return tag("dict", [list(pair) for pair in zip(keys, items, strict=True)])
+
         plain = dict(zip(keys, items, strict=True))
         if len(plain) < len(keys):
             raise InvalidValueError(
@@ -178,40 +214,49 @@ class ValueWriter:
         return _escape_keys(plain)
 
     def _record(self, value: Any, shape: Shape) -> Any:
-        write, fields = self.write, shape.fields
-        if shape.cls is dict and isinstance(value, Mapping):
-            return {k: write(item, fields[k].shape) for k, item in value.items() if k in fields}
+        """Convert a value whose declared type is a record.
+
+        Only the declared fields are written, so those that a subclass adds can't leak.
+        """
+        fields = shape.fields
+        plain = {}
+        if shape.cls is dict and isinstance(value, Mapping):  # A TypedDict.
+            for key, item in value.items():
+                if key in fields:
+                    plain[key] = self.write(item, fields[key].shape)
+            return plain
         if not is_instance(value, shape):
-            if shape.is_root_model:
-                return write(value, fields["root"].shape)
+            if shape.is_root_model:  # The value is the bare root.
+                return self.write(value, fields["root"].shape)
             return self._substitute(value, fields.values())
         if shape.is_pydantic:
             return self._model(value, shape)
-        plain = {
-            key: write(item, field.shape)
-            for key, field in fields.items()
-            if (item := getattr(value, field.name, msgspec.UNSET)) is not msgspec.UNSET
-        }
-        config = getattr(shape.cls, "__struct_config__", None)
-        if config is None:
-            return plain
-        if config.array_like and len(plain) < len(fields):
-            raise InvalidValueError("an array_like Struct cannot have UNSET fields")
-        if config.tag is not None:
-            plain = {config.tag_field: config.tag, **plain}
-        return list(plain.values()) if config.array_like else plain
+
+        for key, field in fields.items():
+            item = getattr(value, field.name, msgspec.UNSET)
+            if item is not msgspec.UNSET:
+                plain[key] = self.write(item, field.shape)
+        if hasattr(shape.cls, "__struct_config__"):
+            return _lay_out_struct(plain, shape)
+        return plain
 
     def _substitute(self, value: Any, fields: Iterable[RecordField]) -> Any:
         """Convert a dict or an ORM object that was passed in place of a record."""
         if not self._allows_substitutes:
             raise SubstituteError(f"expected a record, got {type(value).__name__}")
         if isinstance(value, Mapping):
-            shapes = {name: field.shape for field in fields for name in (field.name, field.key)}
+            # Undeclared keys are kept for now. The codec validates the result, which removes them.
+            shapes = {}
+            for field in fields:
+                shapes[field.name] = field.shape
+                shapes[field.key] = field.shape
             return _escape_keys(
-                {k: self.write(item, shapes.get(k, ANY)) for k, item in value.items()}
+                {key: self.write(item, shapes.get(key, ANY)) for key, item in value.items()}
             )
+        # A named tuple is an array too, but its items can be read as attributes.
         if _is_array(value) and not hasattr(value, "_fields"):
             return self.write(value, ANY)
+
         plain = {}
         for field in fields:
             item = getattr(value, field.key, _MISSING)
@@ -224,46 +269,58 @@ class ValueWriter:
         return plain or self._untyped(value)
 
     def _model(self, value: Any, shape: Shape) -> Any:
-        cls, write, serialized = shape.cls, self.write, shape.serialized
+        """Convert an instance of a pydantic model or a pydantic dataclass."""
+        # pydantic only serializes the parts for which the model defines a serializer.
         dumped: Any = {}
-        if serialized:
-            from microos._values import pydantic_support as _pydantic
+        if shape.serialized:
+            from microos._values.pydantic_support import dump_model
 
-            dumped = _pydantic.dump_model(cls, value, serialized, self._write_dumped)
+            dumped = dump_model(shape.cls, value, shape.serialized, self._write_dumped)
         if shape.is_root_model:
-            return dumped if serialized else write(value.root, shape.fields["root"].shape)
-        if WHOLE_MODEL in serialized:
-            if not isinstance(dumped, dict):
+            if shape.serialized:
                 return dumped
-            keys = {field.name: key for key, field in shape.fields.items()}
-            plain = {keys.get(name, name): item for name, item in dumped.items()}
+            return self.write(value.root, shape.fields["root"].shape)
+
+        if WHOLE_MODEL not in shape.serialized:
+            plain = self._model_fields(value, shape, dumped)
+        elif isinstance(dumped, dict):
+            # The dump uses the field names, but the validator expects their aliases.
+            keys_by_name: dict[Any, Any] = {field.name: key for key, field in shape.fields.items()}
+            plain = {keys_by_name.get(name, name): item for name, item in dumped.items()}
         else:
-            plain = {}
-            for key, field in shape.fields.items():
-                if field.info.exclude or (item := getattr(value, field.name, _MISSING)) is _MISSING:
-                    continue
-                if field.name in dumped:
-                    plain[key] = dumped[field.name]
-                elif field.shape.kind == "scalar" and type(item) in self._verbatim:
-                    plain[key] = item  # Most fields are like this, so save them a call.
-                else:
-                    plain[key] = write(item, field.shape)
-        if not shape.is_model:
+            return dumped
+        if not shape.is_model:  # A dataclass has no `model_extra` or `model_fields_set`.
             return plain
-        if cls.model_config.get("extra") == "allow":
-            extra = value.model_extra or {}
-            if any(map(_is_reserved, extra)):
-                raise InvalidValueError(f"extra field names must not start with {PREFIX!r}")
-            plain |= {key: write(item, ANY) for key, item in extra.items()}
-        were_set = value.__pydantic_fields_set__
-        unset = {
-            key: _holds_default(value, field)
-            for key, field in shape.fields.items()
-            if field.name not in were_set and key in plain
-        }
+
+        if shape.cls.model_config.get("extra") == "allow":
+            plain |= self._extra_fields(value)
+        unset = _unset_fields(value, shape, plain)
         if unset:
             plain[UNSET] = unset
         return plain
+
+    def _model_fields(self, model: Any, shape: Shape, dumped: dict[str, Any]) -> dict[str, Any]:
+        """Convert a model's declared fields. `dumped` has the output of its field serializers."""
+        plain = {}
+        for key, field in shape.fields.items():
+            if field.info.exclude:
+                continue
+            item = getattr(model, field.name, _MISSING)
+            if item is _MISSING:
+                continue
+            if field.name in dumped:
+                plain[key] = dumped[field.name]
+            elif field.shape.kind == "scalar" and type(item) in self._verbatim:
+                plain[key] = item  # Most fields are like this, so save them a call.
+            else:
+                plain[key] = self.write(item, field.shape)
+        return plain
+
+    def _extra_fields(self, model: Any) -> dict[str, Any]:
+        extra = model.model_extra or {}
+        if any(map(_is_reserved, extra)):
+            raise InvalidValueError(f"extra field names must not start with {PREFIX!r}")
+        return {key: self.write(item, ANY) for key, item in extra.items()}
 
     def _custom(self, value: Any, shape: Shape, is_ambiguous: bool) -> Any:
         if hasattr(value, "get_secret_value"):
@@ -299,7 +356,23 @@ def _is_reserved(key: Any) -> bool:
 
 def _escape_keys(plain: dict[Any, Any]) -> dict[Any, Any]:
     """Escape a map if any of its keys could be mistaken for a tag."""
-    return tag("dict", list(map(list, plain.items()))) if any(map(_is_reserved, plain)) else plain
+    if any(map(_is_reserved, plain)):
+        return tag("dict", [list(pair) for pair in plain.items()])
+    return plain
+
+
+def _is_only_int(shape: Shape) -> bool:
+    return [member.cls for member in members_of(shape)] == [int]
+
+
+def _lay_out_struct(fields: dict[str, Any], shape: Shape) -> Any:
+    """Apply a Struct's `tag` and `array_like` options to its converted fields."""
+    config = shape.cls.__struct_config__
+    if config.array_like and len(fields) < len(shape.fields):
+        raise InvalidValueError("an array_like Struct cannot have UNSET fields")
+    if config.tag is not None:
+        fields = {config.tag_field: config.tag, **fields}
+    return list(fields.values()) if config.array_like else fields
 
 
 def _is_array(value: Any) -> bool:
@@ -310,6 +383,16 @@ def _stays_hashable(value: Any) -> bool:
     if isinstance(value, tuple | frozenset):
         return all(map(_stays_hashable, value))
     return isinstance(value, SCALARS)
+
+
+def _unset_fields(model: Any, shape: Shape, plain: dict[str, Any]) -> dict[str, bool]:
+    """Return the content of the `UNSET` tag for the fields of a model that are in `plain`."""
+    set_names = model.__pydantic_fields_set__
+    unset = {}
+    for key, field in shape.fields.items():
+        if field.name not in set_names and key in plain:
+            unset[key] = _holds_default(model, field)
+    return unset
 
 
 def _holds_default(model: Any, field: RecordField) -> bool:
@@ -332,21 +415,28 @@ def member_for(value: Any, union: Shape) -> Shape | None:
     if len(members) == 1:
         return members[0]
     fitting = [member for member in members if is_instance(value, member)]
-    if len(fitting) < 2:
-        return fitting[0] if fitting else None
-    ancestors = type(value).__mro__[:-1]
+    if not fitting:
+        return None
+    if len(fitting) == 1:
+        return fitting[0]
 
-    def distance(member: Shape) -> tuple[int, int]:
-        level = ancestors.index(member.cls) if member.cls in ancestors else len(ancestors)
-        is_typed_dict = member.kind == "record" and member.cls is dict
-        return level, len(value.keys() ^ member.fields.keys()) if is_typed_dict else 0
-
-    best = min(fitting, key=distance)
+    best = min(fitting, key=lambda member: _distance(value, member))
     if best.kind not in ("list", "dict"):
         return best
-    # In `list[A] | list[B]`, the union members can only be distinguished by their element types.
-    alike = [member.parts for member in fitting if member.kind == best.kind]
-    return Shape(best.kind, best.cls, map(union_of, zip(*alike, strict=True)))
+    # The members of `list[A] | list[B]` differ only in their items, so we treat the union as
+    # `list[A | B]`, and choose a member for each item.
+    parts_by_member = [member.parts for member in fitting if member.kind == best.kind]
+    merged_parts = [union_of(parts) for parts in zip(*parts_by_member, strict=True)]
+    return Shape(best.kind, best.cls, merged_parts)
+
+
+def _distance(value: Any, member: Shape) -> tuple[int, int]:
+    """Rank a union member: the nearest base class wins, then the TypedDict with the best keys."""
+    ancestors = type(value).__mro__[:-1]  # Without `object`, which says nothing about the value.
+    level = ancestors.index(member.cls) if member.cls in ancestors else len(ancestors)
+    is_typed_dict = member.kind == "record" and member.cls is dict
+    mismatched_keys = len(value.keys() ^ member.fields.keys()) if is_typed_dict else 0
+    return level, mismatched_keys
 
 
 def differences(
@@ -360,48 +450,86 @@ def differences(
     """
     if shape.kind == "union":
         shape = member_for(before, shape) or ANY
-    if before is after or (shape.kind == "any" and before is not None and after is not None):
+    if before is after:
         return
-    parts: Iterable[tuple[Any, Any, Shape, str]] = ()
     if before is None or after is None:
         yield path, is_validated
-    elif shape.kind in ("scalar", "custom"):
-        is_input = type(before) is not type(after) and isinstance(before, PRIMITIVES)
-        if (is_validated or not is_input) and not _is_equal(before, after):
-            yield path, is_validated
-    elif not is_instance(before, shape):
         return
-    elif shape.kind == "record" and shape.cls is dict and isinstance(after, dict):
-        fields = (field for key, field in shape.fields.items() if key in before)
-        parts = ((before[f.key], after.get(f.key), f.shape, f".{f.key}") for f in fields)
-    elif not is_instance(after, shape):
+    if shape.kind in ("scalar", "custom"):
+        if _has_scalar_changed(before, after, is_validated):
+            yield path, is_validated
+        return
+    # An untyped value isn't validated, and one that had another type is supposed to be converted.
+    if shape.kind == "any" or not is_instance(before, shape):
+        return
+    if not is_instance(after, shape):
         yield path, True  # It was decoded as a different member of a union.
-    elif shape.kind == "record":
+        return
+
+    if shape.kind == "record":
+        # The validators of such a record already ran when it was constructed.
         is_validated |= shape.is_pydantic or has_post_init(shape.cls)
-        sent = [field for field in shape.fields.values() if not field.is_excluded]
-        parts = (
-            (getattr(before, f.name, None), getattr(after, f.name, None), f.shape, f".{f.name}")
-            for f in sent
-        )
-        if shape.is_model and not shape.is_root_model:
-            for field in sent:
-                if field.name in after.model_fields_set - before.model_fields_set:
-                    yield f"{path}.{field.name}", True
-    elif len(before) != len(after):
+        for name in _newly_set_fields(before, after, shape):
+            yield f"{path}.{name}", True
+        parts = _fields_to_compare(before, after, shape)
+    elif len(before) == len(after):
+        parts = _items_to_compare(before, after, shape)
+    else:
         yield path, is_validated
-    elif shape.kind == "dict":
-        parts = (
-            (old, new, part, "[...]")
-            for pairs in zip(before.items(), after.items(), strict=True)
-            for old, new, part in zip(*pairs, shape.parts, strict=True)
-        )
+        return
+    for old, new, part_shape, step in parts:
+        # Most parts are equal primitives, which don't need a recursive call.
+        if type(old) not in _VERBATIM or old != new:
+            yield from differences(old, new, part_shape, path + step, is_validated)
+
+
+_PartToCompare = tuple[Any, Any, Shape, str]
+"""A field or an item before and after a round trip, its shape, and its step in the path."""
+
+
+def _has_scalar_changed(before: Any, after: Any, is_validated: bool) -> bool:
+    # It isn't a change if raw input was parsed, such as a string that became a `UUID`.
+    was_parsed = type(before) is not type(after) and isinstance(before, PRIMITIVES)
+    if was_parsed and not is_validated:
+        return False
+    return not _is_equal(before, after)
+
+
+def _newly_set_fields(before: Any, after: Any, shape: Shape) -> list[str]:
+    """Return the fields of a model that were unset, but count as set after a round trip."""
+    if not shape.is_model or shape.is_root_model:
+        return []
+    names = after.model_fields_set - before.model_fields_set
+    if not names:
+        return []
+    sent_fields = [field for field in shape.fields.values() if not field.is_excluded]
+    return [field.name for field in sent_fields if field.name in names]
+
+
+def _fields_to_compare(before: Any, after: Any, shape: Shape) -> Iterator[_PartToCompare]:
+    for key, field in shape.fields.items():
+        if shape.cls is dict:  # A TypedDict, whose keys may be optional.
+            if key in before:
+                yield before[key], after.get(key), field.shape, f".{key}"
+        elif not field.is_excluded:
+            old = getattr(before, field.name, None)
+            new = getattr(after, field.name, None)
+            yield old, new, field.shape, f".{field.name}"
+
+
+def _items_to_compare(before: Any, after: Any, shape: Shape) -> Iterator[_PartToCompare]:
+    """Pair up the items of two collections of the same length, unless they are unordered sets."""
+    if shape.kind == "dict":
+        key_shape, item_shape = shape.parts
+        entries = zip(before.items(), after.items(), strict=True)
+        for (old_key, old_item), (new_key, new_item) in entries:
+            # The path ends up in error messages, so it must not reveal the key.
+            yield old_key, new_key, key_shape, "[...]"
+            yield old_item, new_item, item_shape, "[...]"
     elif not isinstance(before, set | frozenset):
         shapes = shape.parts if shape.kind == "tuple" else shape.parts * len(before)
-        items = enumerate(zip(before, after, shapes, strict=False))
-        parts = ((old, new, part, f"[{index}]") for index, (old, new, part) in items)
-    for old, new, part, step in parts:
-        if type(old) not in _VERBATIM or old != new:
-            yield from differences(old, new, part, path + step, is_validated)
+        for index, (old, new, item_shape) in enumerate(zip(before, after, shapes, strict=False)):
+            yield old, new, item_shape, f"[{index}]"
 
 
 def has_post_init(cls: Any) -> bool:
@@ -412,10 +540,13 @@ def has_post_init(cls: Any) -> bool:
 def _is_equal(before: Any, after: Any) -> bool:
     if isinstance(before, datetime | time) and isinstance(after, datetime | time):
         return before.isoformat() == after.isoformat()  # `==` ignores the UTC offset.
+    # Objects without an `__eq__` compare by identity, which a copy never has, so we assume that
+    # they are equal. Enum members and None are singletons, so for them identity is meaningful.
     compare: object = type(before).__eq__
     if type(before) is type(after) and compare is object.__eq__:
         return before is after or not isinstance(before, Enum | NoneType)
     try:
+        # NaN is the only value that isn't equal to itself.
         return bool(before == after or (before != before and after != after))
     except (ArithmeticError, ValueError):  # Signaling NaNs and NumPy arrays cannot be compared.
         return True

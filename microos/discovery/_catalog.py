@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import filterfalse
 from math import inf
 from types import MappingProxyType
+from typing import NamedTuple
 
 import msgspec
 
@@ -39,6 +40,20 @@ STATES = ("alive", "suspect", "unreachable")
 _Snapshot = MappingProxyType[str, tuple[Instance, ...]]
 
 
+class _Listing(NamedTuple):
+    """An instance, and the announcement that it was built from."""
+
+    instance: Instance
+    record: ServiceRecord
+
+
+class _MemberServices(NamedTuple):
+    """A member's listings, and the membership record that they were built from."""
+
+    member: GossipMember
+    listings: tuple[_Listing, ...]
+
+
 class ServiceCatalog:
     """The services that this node announces, and the instances that it knows of."""
 
@@ -47,11 +62,10 @@ class ServiceCatalog:
         self._clock = kernel.runtime.clock
         self.own: dict[str, ServiceRecord] = {}
         """The services that this node announces, by name."""
-        self._services_by_member: dict[
-            str, tuple[GossipMember, tuple[tuple[Instance, ServiceRecord], ...]]
-        ] = {}
-        """The last seen membership record and the decoded services of each member, by node ID."""
+        self._services_by_member: dict[str, _MemberServices] = {}
+        """The services of each listed member as of the last rebuild, by node ID."""
         self._records: dict[bytes, tuple[ServiceRecord, ...]] = {}
+        """Caches the decoded form of each record that was in use at the last rebuild."""
         self.snapshot: _Snapshot = MappingProxyType({})
         """The instances of each service. It is replaced as a whole, so any thread may read it."""
         self.listed: Mapping[str, tuple[ServiceRecord, ...]] = {}
@@ -100,72 +114,109 @@ class ServiceCatalog:
         count, expiry = self._recent.get(service, (0, -inf))
         if now < expiry:
             return count
+
         members = self._kernel.members.all()
-        # A node declared dead may merely be partitioned, so keep counting it unless a live node has
-        # taken over its name or address.
-        live = [member for member in members if member.state <= MemberState.SUSPECT]
-        taken = {m.name for m in live} | {m.address for m in live if not m.is_leaf}
-        expiries = [
-            inf if member.state <= MemberState.SUSPECT else member.since + RECENT_DEATH_WINDOW
-            for member in members
-            if member.state <= MemberState.SUSPECT
-            or (
-                member.state is MemberState.DEAD and taken.isdisjoint((member.name, member.address))
-            )
-            if any(record.name == service for record in self._decode_services(member, {}))
-        ]
-        expiries = [expiry for expiry in expiries if now < expiry]
+        taken = _names_and_addresses_in_use(members)
+        expiries = []
+        for member in members:
+            is_replaced = member.name in taken or member.address in taken
+            if member.state <= MemberState.SUSPECT:
+                counts_until = inf
+            elif member.state is MemberState.DEAD and not is_replaced:
+                # A node declared dead may merely be partitioned, so keep counting it unless a live
+                # node has taken over its name or address.
+                counts_until = member.since + RECENT_DEATH_WINDOW
+            else:
+                continue
+            records = self._decode_services(member, {})
+            if now < counts_until and any(record.name == service for record in records):
+                expiries.append(counts_until)
+        # The count holds until the first dead node expires, or until `_rebuild` clears the cache.
         self._recent[service] = len(expiries), min(expiries, default=inf)
         return len(expiries)
 
     def _rebuild(self) -> None:
         """Rebuild the service catalog, and notify the watchers of any services that changed."""
-        listed: dict[str, list[tuple[Instance, ServiceRecord]]] = {}
-        records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         members = self._kernel.members.all()
         self._recent.clear()
         retained = self.self_preservation.update(members, self._clock.now())
+        # No change of membership marks the end of a retention, so that needs a timer.
         self._stop_timer()
         if retained:
             self._stop_timer = self._clock.call_at(min(retained.values()), self._rebuild)
-        known, self._services_by_member = self._services_by_member, {}
+
+        old_services = self._services_by_member
+        old_snapshot = self.snapshot
+        self._update_services(
+            [
+                member
+                for member in members
+                if member.state <= MemberState.SUSPECT or member.node_id in retained
+            ]
+        )
+        self._replace_snapshot()
+        self._report_changes(old_snapshot, old_services, members)
+
+    def _update_services(self, members: Sequence[GossipMember]) -> None:
+        """Replace `_services_by_member` with the services of these members."""
+        services_by_member: dict[str, _MemberServices] = {}
+        records_in_use: dict[bytes, tuple[ServiceRecord, ...]] = {}
         for member in members:
-            if (
-                member.state in (MemberState.ALIVE, MemberState.SUSPECT)
-                or member.node_id in retained
-            ):
-                services = self._decode_services(member, records)
-                # A `GossipMember` is only replaced when it changes, so an identity check is
-                # sufficient.
-                last_seen, entries = known.get(member.node_id, (None, ()))
-                if last_seen is not member:
-                    health = health_of(member)
-                    entries = tuple((_instance(member, each, health), each) for each in services)
-                self._services_by_member[member.node_id] = member, entries
-                for pair in entries:
-                    if self._may_announce(member, pair[1].name):
-                        listed.setdefault(pair[1].name, []).append(pair)
-        self._records = records
-        before = self.snapshot
-        for pairs in listed.values():
-            pairs.sort(key=lambda pair: (STATES.index(pair[0].state), pair[0].node))
+            # Do this for unchanged members too, so that their records stay in the cache.
+            records = self._decode_services(member, records_in_use)
+            services = self._services_by_member.get(member.node_id)
+            # A `GossipMember` is only replaced when it changes, so an identity check is sufficient.
+            if services is None or services.member is not member:
+                health = health_of(member)
+                listings = (_Listing(_instance(member, each, health), each) for each in records)
+                services = _MemberServices(member, tuple(listings))
+            services_by_member[member.node_id] = services
+        self._services_by_member = services_by_member
+        self._records = records_in_use
+
+    def _replace_snapshot(self) -> None:
+        """Group the permitted listings by service, and replace `snapshot` and `listed`."""
+        by_service: dict[str, list[_Listing]] = {}
+        for member, member_listings in self._services_by_member.values():
+            for listing in member_listings:
+                if self._may_announce(member, listing.record.name):
+                    by_service.setdefault(listing.record.name, []).append(listing)
+
         snapshot: dict[str, tuple[Instance, ...]] = {}
-        for name in sorted(listed):
-            instances = tuple(instance for instance, _ in listed[name])
+        listed: dict[str, tuple[ServiceRecord, ...]] = {}
+        for name in sorted(by_service):
+            listings = sorted(by_service[name], key=_listing_order)
+            instances = tuple(listing.instance for listing in listings)
             # Reuse the old object if nothing changed, because readers compare by identity.
-            snapshot[name] = before[name] if before.get(name) == instances else instances
+            if self.snapshot.get(name) == instances:
+                instances = self.snapshot[name]
+            snapshot[name] = instances
+            listed[name] = tuple(listing.record for listing in listings)
+        # Other threads read these without a lock, so they are assigned only when complete, and are
+        # never modified afterwards.
         self.snapshot = MappingProxyType(snapshot)
-        self.listed = {name: tuple(record for _, record in listed[name]) for name in listed}
+        self.listed = listed
+
+    def _report_changes(
+        self,
+        old_snapshot: _Snapshot,
+        old_services: Mapping[str, _MemberServices],
+        members: Sequence[GossipMember],
+    ) -> None:
+        """Add each change since `old_snapshot` to the history, and notify those who follow it."""
+        new_snapshot = self.snapshot
         time = self._clock.wall()
-        for name in {**before, **snapshot}:
-            old, new = before.get(name, ()), snapshot.get(name, ())
-            if old is not new:
-                for change in changes_between(old, new, time):
-                    crashed = change.after is None and _has_crashed(change, known, members)
-                    self.history.append(msgspec.structs.replace(change, crashed=crashed))
-                self.watches.notify(name)
-                for callback in self._followers:
-                    callback(name, old)
+        for name in {**old_snapshot, **new_snapshot}:
+            old = old_snapshot.get(name, ())
+            new = new_snapshot.get(name, ())
+            if old is new:
+                continue
+            for change in changes_between(old, new, time):
+                crashed = change.after is None and _has_crashed(change, old_services, members)
+                self.history.append(msgspec.structs.replace(change, crashed=crashed))
+            self.watches.notify(name)
+            for callback in self._followers:
+                callback(name, old)
 
     def _may_announce(self, member: GossipMember, service: str) -> bool:
         if is_internal(service) or self._kernel.members.may_announce(member.node_id, service):
@@ -173,34 +224,54 @@ class ServiceCatalog:
         if self._kernel.local.is_untrusted:
             return False  # It may not know the machine yet, and members report real violations.
         self._kernel.runtime.counters["admission.service"] += 1
-        resource, reason = (
-            f"cluster.announce/{service}",
-            "the join token does not authorize this service",
+        denial = AccessDenied(
+            resource=f"cluster.announce/{service}",
+            account="",
+            source=member.name,
+            reason="the join token does not authorize this service",
+            enforced=True,
         )
-        self._kernel.denials.report(AccessDenied(resource, "", member.name, reason, True))
+        self._kernel.denials.report(denial)
         return False
 
     def _decode_services(
-        self, member: GossipMember, records: dict[bytes, tuple[ServiceRecord, ...]]
+        self, member: GossipMember, records_in_use: dict[bytes, tuple[ServiceRecord, ...]]
     ) -> tuple[ServiceRecord, ...]:
-        """Return a member's services. Each distinct record is decoded only once."""
+        """Return a member's services, and add them to `records_in_use`.
+
+        The instances of a service usually announce identical records, so each distinct record is
+        decoded only once.
+        """
         data = member.record
         if not data:
             return ()
-        if data not in records:
-            known = self._records.get(data)
-            if known is None:
-                try:
-                    known = decode_record(data)
-                except RemoteProtocolError:
-                    self._kernel.runtime.counters["discovery.malformed_record"] += 1
-                    known = ()
-            records[data] = known
-        return records[data]
+        if data in records_in_use:
+            return records_in_use[data]
+        services = self._records.get(data)
+        if services is None:
+            try:
+                services = decode_record(data)
+            except RemoteProtocolError:
+                self._kernel.runtime.counters["discovery.malformed_record"] += 1
+                services = ()
+        records_in_use[data] = services
+        return services
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
-        waiting, bound = self.watches.waiting, len(self.watches) * limits.WATCH_QUEUE
+        waiting = self.watches.waiting
+        bound = len(self.watches) * limits.WATCH_QUEUE
         return (QueueStatistics("discovery.watches", waiting, bound, "latest", 0),)
+
+
+def _names_and_addresses_in_use(members: Sequence[GossipMember]) -> set[str | Address]:
+    live = [member for member in members if member.state <= MemberState.SUSPECT]
+    names = {member.name for member in live}
+    addresses = {member.address for member in live if not member.is_leaf}
+    return names | addresses
+
+
+def _listing_order(listing: _Listing) -> tuple[int, str]:
+    return STATES.index(listing.instance.state), listing.instance.node
 
 
 def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert) -> Instance:
@@ -223,15 +294,20 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
 
 def _has_crashed(
     removal: InstanceChange,
-    earlier: Mapping[str, tuple[GossipMember, object]],
+    old_services: Mapping[str, _MemberServices],
     members: Sequence[GossipMember],
 ) -> bool:
     """Return whether an instance's process died, was replaced, or exited with an exception."""
     assert removal.before is not None
-    was, _ = earlier[removal.before.node]
-    now = next((member for member in members if member.node_id == was.node_id), None)
-    if any(health_of(each).has_failed for each in (was, now or was)):
+    old = old_services[removal.before.node].member
+    new = next((member for member in members if member.node_id == old.node_id), None)
+    if health_of(old).has_failed:
         return True
-    if now is None or now.state is MemberState.LEFT or health_of(was).phase == "draining":
+    if new is None:
         return False
-    return now.state is MemberState.DEAD or now.boot != was.boot
+    if health_of(new).has_failed:
+        return True
+    was_stopping = new.state is MemberState.LEFT or health_of(old).phase == "draining"
+    if was_stopping:
+        return False
+    return new.state is MemberState.DEAD or new.boot != old.boot

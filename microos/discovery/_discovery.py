@@ -160,49 +160,41 @@ class Discovery(Handle):
             )
         if not is_internal(service):
             self._kernel.members.require_allowed(service)
-        if max(len(endpoints), len(schemas or ())) > limits.ENDPOINTS_PER_SERVICE:
-            raise LimitError(
-                f"service {service!r} defines too many endpoints "
-                f"({max(len(endpoints), len(schemas or ()))}, maximum "
-                f"{limits.ENDPOINTS_PER_SERVICE}); split it into smaller services",
-                reason="count",
-            )
-        for name, schema in (schemas or {}).items():
-            if len(schema) > limits.SCHEMA_MAX:
-                raise LimitError(
-                    f"the schema for {service}.{name} ({len(schema)} bytes) exceeds the limit of "
-                    f"{limits.SCHEMA_MAX} bytes; simplify the endpoint's types"
-                )
+        _check_endpoint_limits(service, endpoints, schemas or {})
         if isinstance(port, int) and not 0 <= port <= 65_535:
             raise ValueError(f"service {service!r}: port must be between 0 and 65535, got {port}")
-        if not endpoints and service in self._catalog.own and self._catalog.own[service].endpoints:
+        previous = self._catalog.own.get(service)
+        if previous is not None and previous.endpoints and not endpoints:
             raise ValueError(
                 f"this node already serves {service!r}, and a second announcement would shadow "
                 "the existing endpoints; announce the port under a different name, such as "
                 f"{service + '-http'!r}"
             )
+
         record = ServiceRecord(
-            service, version, port, labels or {}, endpoints, schemas or {}, subscriptions, host
+            name=service,
+            version=version,
+            port=port,
+            labels=labels or {},
+            endpoints=endpoints,
+            schemas=schemas or {},
+            subscriptions=subscriptions,
+            host=host,
         )
-        try:
-            # Verify that the service record can be decoded, because a malformed record would hide
-            # all of this node's services from its peers.
-            decode_record(encode((record,)))
-        except (*ENCODE_ERRORS, RemoteProtocolError) as error:
-            raise TypeError(
-                f"service {service!r}: version must be a string, port an integer and labels a "
-                f"mapping of strings: {error.__cause__ or error}"
-            ) from error
-        own = {**self._catalog.own, service: record}
-        if len(own) > limits.SERVICES_PER_NODE:
+        _check_decodable(record)
+        announced = {**self._catalog.own, service: record}
+        if len(announced) > limits.SERVICES_PER_NODE:
             raise LimitError(
                 f"cannot announce {service!r}: this node has reached the limit of "
                 f"{limits.SERVICES_PER_NODE} services; withdraw an unused service first",
                 reason="count",
             )
-        self._catalog.publish(own)
+        self._catalog.publish(announced)
+
+        # A port on this node's host is the application's own HTTP server, so its name is the best
+        # one for the telemetry of a process that has none yet.
         recorder = self._kernel.telemetry.recorder
-        if port and not host and not recorder.service:  # The application's own HTTP server.
+        if port and not host and not recorder.service:
             recorder.service = service
 
     def withdraw(self, service: str) -> None:
@@ -212,9 +204,9 @@ class Discovery(Handle):
             service: The service name.
         """
         if service in self._catalog.own:
-            self._catalog.publish(
-                {name: own for name, own in self._catalog.own.items() if name != service}
-            )
+            remaining = dict(self._catalog.own)
+            del remaining[service]
+            self._catalog.publish(remaining)
 
     # Cluster-wide service catalog.
 
@@ -254,12 +246,10 @@ class Discovery(Handle):
             limit: The maximum number of names to return. By default there is no limit.
             offset: The number of names to skip. Defaults to 0.
         """
-        names = {
-            name
-            for instance in self.instances(service)
-            if version in (None, instance.version)
-            for name in instance.endpoints
-        }
+        names: set[str] = set()
+        for instance in self.instances(service):
+            if version in (None, instance.version):
+                names.update(instance.endpoints)
         return tuple(sorted(names)[offset:][:limit])
 
     @any_thread
@@ -334,12 +324,11 @@ class Discovery(Handle):
             offset: The number of changes to skip. Defaults to 0.
         """
         after = max(after, self._clock.wall() - HISTORY_RETENTION)
-        changes = (
-            change
-            for change in reversed(self._catalog.history)
-            if change.time > after
-            and (change.service == service if service else not is_internal(change.service))
-        )
+        changes = (change for change in reversed(self._catalog.history) if change.time > after)
+        if service:
+            changes = (change for change in changes if change.service == service)
+        else:
+            changes = (change for change in changes if not is_internal(change.service))
         return list(islice(changes, offset, offset + limit))
 
     def heartbeats(
@@ -356,15 +345,49 @@ class Discovery(Handle):
             limit: The maximum number of heartbeats to return. Defaults to 100.
             offset: The number of heartbeats to skip. Defaults to 0.
         """
-        heard = self._kernel.members.gossip.core.last_heard()
+        last_heard = self._kernel.members.gossip.core.last_heard()
+        # Gossip uses the monotonic clock, but we report Unix times.
         wall_offset = self._clock.wall() - self._clock.now()
-        heartbeats = [
-            Heartbeat(m.node_id, m.name, m.state.name.lower(), heard[m.node_id] + wall_offset)
-            for m in listed_members(self._kernel.members.all())
-            if m.node_id in heard and node in ("", m.node_id, m.name)
-        ]
+        heartbeats = []
+        for member in listed_members(self._kernel.members.all()):
+            is_selected = node in ("", member.node_id, member.name)
+            if not is_selected or member.node_id not in last_heard:
+                continue
+            time = last_heard[member.node_id] + wall_offset
+            if time > after:
+                state = member.state.name.lower()
+                heartbeats.append(Heartbeat(member.node_id, member.name, state, time))
         heartbeats.sort(key=lambda heartbeat: heartbeat.time, reverse=True)
-        return [each for each in heartbeats if each.time > after][offset : offset + limit]
+        return heartbeats[offset : offset + limit]
+
+
+def _check_endpoint_limits(
+    service: str, endpoints: tuple[str, ...], schemas: dict[str, bytes]
+) -> None:
+    count = max(len(endpoints), len(schemas))
+    if count > limits.ENDPOINTS_PER_SERVICE:
+        raise LimitError(
+            f"service {service!r} defines too many endpoints ({count}, maximum "
+            f"{limits.ENDPOINTS_PER_SERVICE}); split it into smaller services",
+            reason="count",
+        )
+    for name, schema in schemas.items():
+        if len(schema) > limits.SCHEMA_MAX:
+            raise LimitError(
+                f"the schema for {service}.{name} ({len(schema)} bytes) exceeds the limit of "
+                f"{limits.SCHEMA_MAX} bytes; simplify the endpoint's types"
+            )
+
+
+def _check_decodable(record: ServiceRecord) -> None:
+    """Reject a malformed record, which would hide all of this node's services from its peers."""
+    try:
+        decode_record(encode((record,)))
+    except (*ENCODE_ERRORS, RemoteProtocolError) as error:
+        raise TypeError(
+            f"service {record.name!r}: version must be a string, port an integer and labels a "
+            f"mapping of strings: {error.__cause__ or error}"
+        ) from error
 
 
 def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:

@@ -93,11 +93,23 @@ def changes_between(
     """Yield the changes that turn `before` into `after`."""
     old = {instance.node: instance for instance in before}
     new = {instance.node: instance for instance in after}
-    for node, i in old.items():
-        if node not in new:
-            yield InstanceChange("removed", i.service, i.name, time, i, None)
-    for node, i in new.items():
-        if node not in old:
-            yield InstanceChange("created", i.service, i.name, time, None, i, initial)
-        elif old[node] != i:
-            yield InstanceChange("changed", i.service, i.name, time, old[node], i)
+    for node_id, instance in old.items():
+        if node_id not in new:
+            yield InstanceChange(
+                "removed", instance.service, instance.name, time, before=instance, after=None
+            )
+    for node_id, instance in new.items():
+        service = instance.service
+        previous = old.get(node_id)
+        if previous is None:
+            yield InstanceChange(
+                "created",
+                service,
+                instance.name,
+                time,
+                before=None,
+                after=instance,
+                initial=initial,
+            )
+        elif previous != instance:
+            yield InstanceChange("changed", service, instance.name, time, previous, instance)

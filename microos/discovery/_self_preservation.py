@@ -20,6 +20,7 @@ that its process has exited.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import inf
 
@@ -40,7 +41,7 @@ class SelfPreservation:
 
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
-        self._missing: dict[NodeId, None] = {}
+        self._missing: set[NodeId] = set()
         """Dead members that continue to count as missing, regardless of how long ago they died."""
         self._until = -inf
         """The time until which missing members are retained, or `inf` while `is_stale` is true."""
@@ -50,23 +51,41 @@ class SelfPreservation:
     def update(self, members: Sequence[GossipMember], now: float) -> Mapping[NodeId, float]:
         """Return the dead members to retain, mapped to the time at which each one expires."""
         known = [member for member in listed_members(members) if not member.is_client]
-        alive = sum(member.state is MemberState.ALIVE for member in known)
-        suspects = sum(member.state is MemberState.SUSPECT for member in known)
         window = SUSPICION_CEILING_FACTOR * min_timeout(len(known), self._settings)
-        died = {
-            member.node_id: member.since
-            for member in known
-            if member.state is MemberState.DEAD
-            and not member.is_refused
-            and (member.node_id in self._missing or now - member.since < window)
-        }
-        missing = len(died) + suspects
-        self.is_stale = missing > alive
-        if self.is_stale and missing >= MISSING_MIN:
+        deaths = self._unproven_deaths(known, now, window)
+        states = Counter(member.state for member in known)
+        missing_count = len(deaths) + states[MemberState.SUSPECT]
+        has_several_missing = missing_count >= MISSING_MIN
+        self.is_stale = missing_count > states[MemberState.ALIVE]
+
+        if self.is_stale and has_several_missing:
             self._until = inf
         elif self._until == inf:
+            # Contact has just been restored, so give the remaining members time to return as well.
             self._until = now + window
-        self._missing = dict.fromkeys(died) if self.is_stale or now < self._until else {}
-        until = inf if suspects and missing >= MISSING_MIN else self._until
-        ends = {node_id: min(until, since + RETENTION_MAX) for node_id, since in died.items()}
+
+        # Remember who is missing. Otherwise, the deaths would age out of the window, and a long
+        # partition would end up looking like a small, healthy cluster.
+        if self.is_stale or now < self._until:
+            self._missing = set(deaths)
+        else:
+            self._missing = set()
+
+        # While there are suspects, these deaths may yet turn out to be part of a partition.
+        is_undecided = states[MemberState.SUSPECT] > 0 and has_several_missing
+        until = inf if is_undecided else self._until
+        ends = {node_id: min(until, died_at + RETENTION_MAX) for node_id, died_at in deaths.items()}
         return {node_id: end for node_id, end in ends.items() if now < end}
+
+    def _unproven_deaths(
+        self, members: Sequence[GossipMember], now: float, window: float
+    ) -> dict[NodeId, float]:
+        """Return the dead members that count as missing, mapped to the time of their death."""
+        deaths = {}
+        for member in members:
+            # A refused connection proves that the process has exited.
+            if member.state is not MemberState.DEAD or member.is_refused:
+                continue
+            if member.node_id in self._missing or now - member.since < window:
+                deaths[member.node_id] = member.since
+        return deaths

@@ -257,15 +257,15 @@ class Settings(Section, frozen=True, kw_only=True):
         """
         variables = os.environ if environment is None else environment
         errors: list[str] = []
-        given = {
+        values = {
             **flatten(defaults or {}, "default"),
             **read_file(path, errors),
             **read_environment(variables, _SETTING_TYPES),
             **flatten(arguments, "argument"),
         }
         if arguments.get("seeds") and "node" not in arguments:
-            given.pop("node", None)  # Both name a cluster, and arguments take precedence.
-        settings = _apply_to_preset(given, errors)
+            values.pop("node", None)  # Both name a cluster, and arguments take precedence.
+        settings = _apply_to_preset(values, errors)
         errors += settings._validation_errors()
         if errors:
             raise SettingsError(errors)
@@ -360,31 +360,41 @@ def is_networked(settings: Settings) -> bool:
         return not is_loopback_host(bind.host)
     if advertise.host and is_loopback_host(advertise.host):
         return False
-    return not any(_validate_exposure(settings, "")) and (
-        bool(advertise.host) or not all(map(is_loopback_host, peer_hosts(settings)))
-    )
+    # A node without an address of its own stays on loopback unless it may safely be exposed.
+    if any(_validate_exposure(settings, "")):
+        return False
+    has_remote_peers = not all(map(is_loopback_host, peer_hosts(settings)))
+    return bool(advertise.host) or has_remote_peers
 
 
 def with_lan_preset(settings: Settings) -> Settings:
     """Replace the `local` preset with `lan` in each section that hasn't been customized."""
     lan = Settings.lan()
-    changes = {
-        f"{section}.{name}": get_field(lan, f"{section}.{name}")
-        for section, preset in PRESETS["local"].items()
-        if preset.items() <= asdict(getattr(settings, section)).items()
-        for name in preset
-    }
+    changes = {}
+    for section, local_values in PRESETS["local"].items():
+        current_values = asdict(getattr(settings, section))
+        is_unchanged = local_values.items() <= current_values.items()
+        if is_unchanged:
+            for field in local_values:
+                name = f"{section}.{field}"
+                changes[name] = get_field(lan, name)
     changed: Settings = replace_fields(settings, changes)
     return changed
 
 
 def without_first_port(settings: Settings) -> Settings:
     """Return the settings with the rest of their ports, or with any port if none is left."""
-    bind, advertise = (
-        PortRange(each.host, *((each.first + 1, each.last) if each.first < each.last else ()))
-        for each in port_ranges(settings)
+    bind, advertise = port_ranges(settings)
+    return settings.replace(
+        bind=str(_without_first(bind)),
+        advertise=str(_without_first(advertise)) if settings.advertise else "",
     )
-    return settings.replace(bind=str(bind), advertise=settings.advertise and str(advertise))
+
+
+def _without_first(ports: PortRange) -> PortRange:
+    if ports.first < ports.last:
+        return PortRange(ports.host, ports.first + 1, ports.last)
+    return PortRange(ports.host)
 
 
 def uses_tokens(settings: Settings) -> bool:
@@ -462,20 +472,23 @@ _TOML_HEADER = """\
 
 def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Settings:
     """Apply the valid values to the preset, and append an error for each invalid one."""
-    changes = _convert_valid({name: given[name] for name in given if name != "preset"}, errors)
+    fields = {name: item for name, item in given.items() if name != "preset"}
+    changes = _convert_valid(fields, errors)
     preset = given.get("preset")
     if preset is None:
-        local: Settings = replace_fields(Settings(**_preset_sections("local")), changes)
-        if not is_networked(local):
-            return local
-        chosen = "lan"
-    else:
-        chosen = preset.value
-        if not isinstance(chosen, str) or chosen not in PRESETS:
-            known = ", ".join(PRESETS)
-            errors.append(f"preset{preset.where}: expected one of {known}, got {chosen!r}")
-            chosen = "lan"
-    settings: Settings = replace_fields(Settings(**_preset_sections(chosen)), changes)
+        # The default preset depends on where the node listens, which follows from the values.
+        local = _preset_with("local", changes)
+        return _preset_with("lan", changes) if is_networked(local) else local
+    if isinstance(preset.value, str) and preset.value in PRESETS:
+        return _preset_with(preset.value, changes)
+    choices = ", ".join(PRESETS)
+    errors.append(f"preset{preset.where}: expected one of {choices}, got {preset.value!r}")
+    # Carry on with some preset, so that all other errors are reported along with this one.
+    return _preset_with("lan", changes)
+
+
+def _preset_with(preset: str, changes: dict[str, Any]) -> Settings:
+    settings: Settings = replace_fields(Settings(**_preset_sections(preset)), changes)
     return settings
 
 
@@ -484,26 +497,32 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
     values: dict[str, Any] = {}
     for name, item in given.items():
         # A section object holds all of its fields, so a copy must accept the preset-only ones too.
-        if name in _SETTING_TYPES or (item.is_from_section and name in _FIELD_TYPES):
+        is_settable = name in _SETTING_TYPES or (item.is_from_section and name in _FIELD_TYPES)
+        is_empty_section = name in _SECTIONS and item.value == {}
+        if is_settable:
             try:
                 values[name] = convert_field(name, _FIELD_TYPES[name], item)
             except FieldValidationError as error:
                 errors.append(str(error))
-        elif name in _SECTIONS and item.value == {}:
-            pass
-        elif name in _SECTIONS:
-            errors.append(f"{name}{item.where}: expected a section [{name}], got {item.value!r}")
-        elif name in ("host", "port"):
-            errors.append(f"{name}{item.where}: no such setting; set `bind` to HOST:PORT or :PORT")
-        elif name in _FIELD_TYPES:
-            errors.append(f"{name}{item.where}: only the preset chooses this value; remove it")
-        elif name in _REMOVED:
-            errors.append(f"{name}{item.where}: no longer configurable; remove it")
-        else:
-            known = [other for other in (*_SETTING_TYPES, "preset") if other != name]
-            spelled = variable_name if item.source.startswith(VARIABLE_PREFIX) else str
-            errors.append(str(unknown_field_error(name, item, known, spelled)))
+        elif not is_empty_section:
+            errors.append(_explain_unknown_name(name, item))
     return values
+
+
+def _explain_unknown_name(name: str, item: SourcedValue) -> str:
+    """Return the most helpful error message for a name that isn't that of a setting."""
+    if name in _SECTIONS:
+        return f"{name}{item.where}: expected a section [{name}], got {item.value!r}"
+    if name in ("host", "port"):
+        return f"{name}{item.where}: no such setting; set `bind` to HOST:PORT or :PORT"
+    if name in _FIELD_TYPES:
+        return f"{name}{item.where}: only the preset chooses this value; remove it"
+    if name in _REMOVED:
+        return f"{name}{item.where}: no longer configurable; remove it"
+    candidates = [other for other in (*_SETTING_TYPES, "preset") if other != name]
+    # If the typo is in an environment variable, suggest another variable.
+    spell = variable_name if item.source.startswith(VARIABLE_PREFIX) else str
+    return str(unknown_field_error(name, item, candidates, spell))
 
 
 def _convert_all(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
@@ -519,37 +538,56 @@ def _convert_all(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
 
 
 def _validate_node(settings: Settings) -> Iterator[str]:
-    for name, limit, least in (
-        ("name", limits.NAME_LENGTH, 0),
-        ("cluster", limits.LABEL_LENGTH, 1),
-        ("ring.zone", limits.NAME_LENGTH, 0),
-    ):
-        text: str = get_field(settings, name)
-        size = len(text.encode("utf-8", "surrogatepass"))
-        if not (least <= size <= limit and text.isprintable() and text == text.strip()):
-            yield (
-                f"{name}: expected {least}..{limit} bytes of printable characters without leading "
-                f"or trailing spaces, got {text!r}"
-            )
+    """Yield the errors in the node's identity, its addresses and the way it joins a cluster."""
+    yield from _validate_name("name", settings.name, limits.NAME_LENGTH)
+    yield from _validate_name("cluster", settings.cluster, limits.LABEL_LENGTH, size_min=1)
+    yield from _validate_name("ring.zone", settings.ring.zone, limits.NAME_LENGTH)
     yield from _validate_bind(settings)
     for seed in settings.seeds:
-        try:
-            if parse_address(seed).port == 0:
-                yield f"seeds: expected an address with a nonzero port, got {seed!r}"
-        except ValueError as error:
-            yield f"seeds: {error}"
+        yield from _validate_seed(seed)
     if settings.secret is not None:
         yield from _validate_secret(settings.secret)
-    for seed, count in Counter(settings.seeds).items():
+    yield from _validate_seed_list(settings.seeds)
+    yield from _validate_bootstrap(settings)
+    if settings.join_token is not None:
+        if settings.secret is not None:
+            yield "secret: the join token already provides the cluster secret; remove this setting"
+        yield from _validate_token(settings.join_token)
+
+
+def _validate_name(field: str, text: str, size_max: int, *, size_min: int = 0) -> Iterator[str]:
+    # A lone surrogate must not raise here. It is reported below, because it isn't printable.
+    size = len(text.encode("utf-8", "surrogatepass"))
+    is_valid = size_min <= size <= size_max and text.isprintable() and text == text.strip()
+    if not is_valid:
+        yield (
+            f"{field}: expected {size_min}..{size_max} bytes of printable characters without "
+            f"leading or trailing spaces, got {text!r}"
+        )
+
+
+def _validate_seed(seed: str) -> Iterator[str]:
+    try:
+        if parse_address(seed).port == 0:
+            yield f"seeds: expected an address with a nonzero port, got {seed!r}"
+    except ValueError as error:
+        yield f"seeds: {error}"
+
+
+def _validate_seed_list(seeds: tuple[str, ...]) -> Iterator[str]:
+    for seed, count in Counter(seeds).items():
         if count > 1:
             yield f"seeds: duplicate address {seed!r} (listed {count} times)"
-    if len(settings.seeds) > _SEEDS_MAX:
-        yield f"seeds: expected at most {_SEEDS_MAX} addresses, got {len(settings.seeds)}"
-    if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
+    if len(seeds) > _SEEDS_MAX:
+        yield f"seeds: expected at most {_SEEDS_MAX} addresses, got {len(seeds)}"
+
+
+def _validate_bootstrap(settings: Settings) -> Iterator[str]:
+    """Yield an error for each setting that contradicts how the node finds or starts a cluster."""
+    has_peers = bool(settings.seeds or settings.join_token)
+    if settings.bootstrap == "join" and not has_peers:
         yield "bootstrap: `join` requires at least one seed address; set seeds"
-    is_alone = settings.bootstrap in ("solo", "tokens") or not (
-        settings.seeds or settings.join_token
-    )
+    is_alone = settings.bootstrap in ("solo", "tokens") or not has_peers
     if settings.bootstrap_expect > 1 and is_alone and not settings.client:
         yield (
             "bootstrap_expect: this node would bootstrap a cluster alone; set seeds and "
@@ -565,47 +603,57 @@ def _validate_node(settings: Settings) -> Iterator[str]:
             "bootstrap: `tokens` creates a new cluster and cannot be combined with seeds; remove "
             "the seeds"
         )
-    if settings.join_token is not None:
-        if settings.secret is not None:
-            yield "secret: the join token already provides the cluster secret; remove this setting"
-        yield from _validate_token(settings.join_token)
+
+
+def _parse_bind(text: str) -> PortRange:
+    """Parse the `bind` setting, raising `ValueError` if it has no port or has a hostname."""
+    bind = parse_port_range(text)
+    is_port_missing = bind.host == text.strip("[]")
+    if is_port_missing:
+        raise ValueError(
+            f"expected HOST:PORT, got {text!r}; use the form :7946, :7950-7959 or 10.0.0.5:7946"
+        )
+    if not bind.host:
+        return bind
+    try:
+        ipaddress.ip_address(bind.host)
+    except ValueError:
+        loopback = f"127.0.0.1:{bind.first}"
+        if bind.host == "localhost":
+            advice = f"use {loopback}"
+        else:
+            advice = f"use this machine's address, or {loopback} for local connections only"
+        raise ValueError(
+            f"expected an IP address, got the hostname {bind.host!r}; {advice}"
+        ) from None
+    return bind
 
 
 def _validate_bind(settings: Settings) -> Iterator[str]:
+    """Yield an error if other nodes couldn't reach this one, or if it would be exposed unsafely."""
     try:
-        bind = parse_port_range(settings.bind)
+        bind = _parse_bind(settings.bind)
     except ValueError as error:
         yield f"bind: {error}"
         return
-    if bind.host == settings.bind.strip("[]"):  # The port is missing.
-        yield (
-            f"bind: expected HOST:PORT, got {settings.bind!r}; use the form :7946, :7950-7959 or "
-            "10.0.0.5:7946"
-        )
-        return
-    host, port = bind.host, bind.first
-    try:
-        is_wildcard = bool(host) and ipaddress.ip_address(host).is_unspecified
-    except ValueError:
-        advice = (
-            f"use 127.0.0.1:{port}"
-            if host == "localhost"
-            else f"use this machine's address, or 127.0.0.1:{port} for local connections only"
-        )
-        yield f"bind: expected an IP address, got the hostname {host!r}; {advice}"
-        return
+    host = bind.host
+    is_wildcard = bool(host) and ipaddress.ip_address(host).is_unspecified
     if settings.advertise:
         yield from _validate_advertise(settings.advertise, bind)
     elif is_wildcard and not (settings.seeds or settings.join_token or settings.client):
         yield (
             f"bind: other nodes cannot connect to {host}, and there are no seeds to choose an "
             f"interface by; set advertise to a routable address of this machine, such as "
-            f"10.0.0.5:{port}"
+            f"10.0.0.5:{bind.first}"
         )
+
     if is_remote_ip(host):
         yield from _validate_exposure(settings, f"listening on the non-loopback address {host}")
-    elif not host and (seed := next(filter(is_remote_ip, peer_hosts(settings)), None)):
-        yield from join_errors(settings, seed)
+    elif not host:
+        # The node will listen on the address that routes to its seeds, so a remote seed exposes it.
+        remote_seeds = [seed for seed in peer_hosts(settings) if is_remote_ip(seed)]
+        if remote_seeds:
+            yield from join_errors(settings, remote_seeds[0])
 
 
 def _validate_exposure(settings: Settings, action: str, name: str = "bind") -> Iterator[str]:

@@ -34,14 +34,15 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
     import tomllib  # Keeps the command line fast where there is no settings file.
 
     try:
-        found = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
+        values = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
         mode = file.stat().st_mode & 0o777
-        if "secret" in found and mode & 0o077:
+        is_private = not mode & 0o077  # Neither the group nor others have any permission.
+        if "secret" in values and not is_private:
             errors.append(
                 f"secret in {file}: other users can access the file (mode {mode:04o}); "
                 f"run chmod 600 {file}"
             )
-        return found
+        return values
     except OSError as error:
         errors.append(f"settings file {file}: cannot be read: {error.strerror}")
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -53,37 +54,45 @@ def read_environment(
     environment: Mapping[str, str], types: Mapping[str, Any]
 ) -> dict[str, SourcedValue]:
     """Return the values of the `MICROOS_*` variables, given each setting's type by its name."""
-    given: dict[str, SourcedValue] = {}
+    values: dict[str, SourcedValue] = {}
     assignments: list[str] = []
     for variable in sorted(environment):
-        if variable.startswith(VARIABLE_PREFIX) and variable not in _CLI_VARIABLES:
-            if _is_injected(variable, environment):
-                continue
-            name = variable.removeprefix(VARIABLE_PREFIX).lower().replace("__", ".", 1)
-            value: Any = environment[variable]
-            if name.startswith("config.") and "__" in name:
-                # `ConfigSettings` has no nested fields, so this variable must be setting a config
-                # value.
-                path = name.removeprefix("config.").replace("__", ".")
-                assignments.append(f"{path}={value}")
-                continue
-            if name in TABLES or get_origin(types.get(name)) is tuple:
-                value = tuple(seed for part in value.split(",") if (seed := part.strip()))
-            elif name in ("data_dir", "secret", "join_token", "shutdown.drain_timeout"):
-                value = value or None
-            given[name] = SourcedValue(value, variable, strict=False)
+        is_setting = variable.startswith(VARIABLE_PREFIX) and variable not in _CLI_VARIABLES
+        if not is_setting or _is_injected(variable, environment):
+            continue
+        name = variable.removeprefix(VARIABLE_PREFIX).lower().replace("__", ".", 1)
+        text = environment[variable]
+        if name.startswith("config.") and "__" in name:
+            # `ConfigSettings` has no nested fields, so this variable must set a config value.
+            path = name.removeprefix("config.").replace("__", ".")
+            assignments.append(f"{path}={text}")
+        else:
+            value = _parse_variable(name, text, types)
+            values[name] = SourcedValue(value, variable, strict=False)
     if assignments:
-        given["config.values"] = SourcedValue(
+        values["config.values"] = SourcedValue(
             tuple(assignments), f"{VARIABLE_PREFIX}CONFIG__*", strict=False
         )
-    return given
+    return values
+
+
+def _parse_variable(name: str, text: str, types: Mapping[str, Any]) -> Any:
+    """Split a list at its commas, and read an empty optional setting as unset."""
+    if name in TABLES or get_origin(types.get(name)) is tuple:
+        items = [item.strip() for item in text.split(",")]
+        return tuple(item for item in items if item)
+    if name in ("data_dir", "secret", "join_token", "shutdown.drain_timeout"):
+        return text or None
+    return text
 
 
 def _is_injected(variable: str, environment: Mapping[str, str]) -> bool:
     """Return whether a container platform set a variable for a service named `microos…`."""
     match = re.fullmatch(_LINK_VARIABLE, f"{variable}={environment[variable]}")
-    if match is None or not variable.startswith(f"{VARIABLE_PREFIX}CONFIG__"):
-        return match is not None
+    if match is None:
+        return False
+    if not variable.startswith(f"{VARIABLE_PREFIX}CONFIG__"):
+        return True
     # Config values can have any name, so require a variable that only a platform would set.
     proof = rf"{re.escape(match[1])}_PORT_\d+_[A-Z]+_PROTO"
     return any(re.fullmatch(proof, other) for other in environment)

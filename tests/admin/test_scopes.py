@@ -39,6 +39,17 @@ def test_only_these_operations_need_no_scope() -> None:
     assert anonymous == {"members", "status", "doctor"}
 
 
+def test_only_administrators_can_change_accounts_or_signing_keys() -> None:
+    scopes = {
+        name: each.scope
+        for name, each in operations().items()
+        if name.startswith(("account.", "token.")) and each.scope
+    }
+
+    assert scopes.pop("account.list") == "microos:account:read"
+    assert set(scopes.values()) == {ADMIN}
+
+
 def test_general_scopes_include_those_of_commands() -> None:
     assert command_scope("microos:kv:write", ["microos:kv:write"]) == "microos:kv:write"
     assert command_scope("microos:kv:write", ["microos:admin:read", ADMIN]) == ADMIN

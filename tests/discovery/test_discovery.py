@@ -8,6 +8,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos.discovery._discovery import HISTORY_RETENTION
 from microos.discovery._record import ServiceRecord
+from microos.gossip.members import MemberState
 from tests.discovery.fake import Members
 
 
@@ -51,3 +52,16 @@ def test_an_instance_without_a_host_uses_the_host_of_its_node() -> None:
 
     addresses = [instance.address for instance in members.discovery.instances("orders")]
     assert addresses == ["billing:80", "127.0.0.1:80"]
+
+
+def test_services_disappear_with_their_node_and_old_snapshots_stay_intact() -> None:
+    members = Members()
+    record = encode([ServiceRecord("orders")])
+    members.set_record("b", record)
+    earlier = members.discovery.all_instances()
+
+    members.discovery.announce("stock")
+    members.set_record("b", record, MemberState.LEFT)
+
+    assert members.discovery.services() == ("stock",)
+    assert [instance.service for instance in earlier] == ["orders"]

@@ -140,6 +140,13 @@ async def create(
     return AccountSecret(name, generated if secret is None else None)
 
 
+def _without_empty(scopes: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    """Drop empty strings, because `--scope ''` is how the command line spells an empty list."""
+    if scopes is None:
+        return None
+    return tuple(scope for scope in scopes if scope)
+
+
 @operation("account.update", scope=ADMIN, show="account {name} updated")
 async def update(
     node: Node,
@@ -166,13 +173,12 @@ async def update(
         microos account update billing --scope orders:read --scope orders:write
         microos account update billing --secret < billing.secret
     """
-    scopes = scopes and tuple(filter(None, scopes))
     await node.auth.accounts.update(
         name,
         secret=secret,
-        scopes=scopes,
+        scopes=_without_empty(scopes),
         redirects=redirects,
-        login_scopes=login_scopes and tuple(filter(None, login_scopes)),
+        login_scopes=_without_empty(login_scopes),
         metadata=metadata,
         timeout=timeout,
     )
@@ -281,7 +287,8 @@ async def show(node: Node, *, token: TokenText) -> TokenClaims:
         echo "$MICROOS_TOKEN" | microos token show
     """
     identity = await node.auth.verify(token)
-    scopes, audience = sorted(identity.scopes), sorted(identity.audience)
+    scopes = sorted(identity.scopes)
+    audience = sorted(identity.audience)
     return project(TokenClaims, identity, account=identity.name, scopes=scopes, audience=audience)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
@@ -34,14 +34,18 @@ class BackupSecret(Struct):
     secret: str
 
 
+def _state_cell(machine: Any) -> str:
+    if machine["is_revoked"]:
+        return "revoked"
+    return "client" if machine["is_client"] else "member"
+
+
 @operation(
     "cluster.list",
     scope="microos:node:read",
     show=table(
         "name state services joined revoked_at address node",
-        state=lambda row: (
-            "revoked" if row["is_revoked"] else "client" if row["is_client"] else "member"
-        ),
+        state=_state_cell,
         services=lambda row: row["services"] or "all",
         joined=time_cell("joined"),
         revoked_at=lambda row: time_cell("revoked_at")(row) if row["is_revoked"] else "",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import isfinite
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
@@ -12,10 +12,17 @@ from microos._node.internals import features_of
 
 if TYPE_CHECKING:
     from microos._node.node import Node
+    from microos.metrics._addition import SeriesTotal
     from microos.metrics._reports import ClusterReport
 
-METRICS_MAX, SERIES_MAX = 200, 50
-"""The number of metrics in a response, and the number of label sets for each."""
+METRICS_MAX = 200
+"""The maximum number of metrics in a response."""
+
+SERIES_MAX = 50
+"""The maximum number of label sets for each metric."""
+
+
+_PART_LABELS = ("le", "quantile")
 
 
 class MetricValue(Struct, omit_defaults=True):
@@ -68,42 +75,62 @@ async def application_metrics(node: Node, *, caller: AdminCaller) -> Application
     report = await features_of(node).metric_reporter.gather(
         MetricRequest("application"), caller.timeout / 2.5
     )
-    found: ApplicationMetrics = await features_of(node).kernel.runtime.work(
+    summary: ApplicationMetrics = await features_of(node).kernel.runtime.work(
         lambda: _summarize(report)
     )
-    return found
+    return summary
 
 
 def _summarize(report: ClusterReport) -> ApplicationMetrics:
+    keys = sorted({key for instance in report.instances for key in instance.metrics})
+    metrics = [_summarize_metric(report, key) for key in keys[:METRICS_MAX]]
+    return ApplicationMetrics(metrics, len(keys), report.has_ledger, report.missing)
+
+
+def _summarize_metric(report: ClusterReport, key: Any) -> ApplicationMetric:
+    """Sum one metric in three ways: over the whole cluster, by instance, and by label set."""
     from microos.metrics._addition import SeriesTotal
 
-    def value_of(total: SeriesTotal) -> MetricValue:
-        numbers = (total.value, total.mean, total.quantile(0.5), total.quantile(0.99))
-        return MetricValue(*(n if n is not None and isfinite(n) else None for n in numbers))
+    cluster_total = SeriesTotal()
+    instances = []
+    totals_by_labels: dict[tuple[tuple[str, str], ...], SeriesTotal] = {}
+    for instance in report.instances:
+        if key not in instance.metrics:
+            continue
+        metric = instance.metrics[key]
+        instance_total = SeriesTotal()
+        for series, value in metric.series.items():
+            _, all_labels = series
+            # The buckets of a histogram and the quantiles of a summary belong to one label set.
+            labels = tuple((name, text) for name, text in all_labels if name not in _PART_LABELS)
+            cluster_total.add(series, value)
+            instance_total.add(series, value)
+            totals_by_labels.setdefault(labels, SeriesTotal()).add(series, value)
+        instances.append(InstanceValue(instance.instance, instance.node, _value_of(instance_total)))
 
-    keys = sorted({key for instance in report.instances for key in instance.metrics})
-    metrics = []
-    for key in keys[:METRICS_MAX]:
-        total, instances = SeriesTotal(), []
-        by_labels: dict[tuple[tuple[str, str], ...], SeriesTotal] = {}
-        for instance in (each for each in report.instances if key in each.metrics):
-            metric, own = instance.metrics[key], SeriesTotal()
-            for series, value in metric.series.items():
-                labels = tuple(pair for pair in series[1] if pair[0] not in ("le", "quantile"))
-                for each in (total, own, by_labels.setdefault(labels, SeriesTotal())):
-                    each.add(series, value)
-            instances.append(InstanceValue(instance.instance, instance.node, value_of(own)))
-        largest = sorted(by_labels.items(), key=lambda item: -item[1].value)[:SERIES_MAX]
-        rows = [LabelledValue(dict(labels), value_of(each)) for labels, each in largest]
-        metrics.append(
-            ApplicationMetric(
-                metric.name,
-                metric.kind,
-                metric.help,
-                value_of(total),
-                instances,
-                rows,
-                len(by_labels),
-            )
-        )
-    return ApplicationMetrics(metrics, len(keys), report.has_ledger, report.missing)
+    largest = sorted(totals_by_labels, key=lambda labels: -totals_by_labels[labels].value)
+    return ApplicationMetric(
+        name=metric.name,
+        kind=metric.kind,
+        help=metric.help,
+        total=_value_of(cluster_total),
+        instances=instances,
+        series=[
+            LabelledValue(dict(labels), _value_of(totals_by_labels[labels]))
+            for labels in largest[:SERIES_MAX]
+        ],
+        series_count=len(totals_by_labels),
+    )
+
+
+def _value_of(total: SeriesTotal) -> MetricValue:
+    return MetricValue(
+        value=_if_finite(total.value),
+        mean=_if_finite(total.mean),
+        p50=_if_finite(total.quantile(0.5)),
+        p99=_if_finite(total.quantile(0.99)),
+    )
+
+
+def _if_finite(number: float | None) -> float | None:
+    return number if number is not None and isfinite(number) else None

@@ -84,9 +84,9 @@ async def restore(
         raise LimitError("the file is too large to be a microos backup")
     caller.upload += data
     if is_last:
-        data = bytes(caller.upload)
+        contents = bytes(caller.upload)
         caller.upload.clear()
         await node.restore(
-            data, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
+            contents, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
         )
     return Acknowledged()

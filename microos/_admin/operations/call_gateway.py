@@ -49,46 +49,57 @@ async def call(
     caller: AdminCaller,
 ) -> CallOutcome:
     """Call an endpoint, propagating the caller's account, trace context and deadline."""
-    from microos._endpoints.stream import Stream
     from microos._telemetry.span_recorder import current_span, server_span
 
-    positional, keywords = (arguments, {}) if isinstance(arguments, list) else ([], arguments)
-    started, account = caller.clock.now(), current_identity()
+    started = caller.clock.now()
+    account = current_identity()
     # A web application that mounts the API may already have started a span for the request.
     parent = caller.headers if current_span() is None else None
-    with server_span("POST /calls", parent, endpoint=endpoint) as own:
+    with server_span("POST /calls", parent, endpoint=endpoint) as span:
         if account is not None:
-            own["account"] = account.name
+            span["account"] = account.name
         try:
-            called = features_of(node).calls.start_json(
-                endpoint,
-                (*positional,),
-                keywords=keywords,
-                idempotent=False,
-                timeout=timeout_s,
-                stream_timeout=timeout_s,
-                only=None,
-            )
-            if isinstance(called, Stream):
-                result, is_complete = await _collect_stream(called)
-            else:
-                result, is_complete = msgspec.json.decode(await called), True
+            result, is_complete = await _call_and_collect(node, endpoint, arguments, timeout_s)
         except RejectedError as error:
-            service, _, function = endpoint.rpartition(".")
-            schema = node.discovery.schema(service, function) or {}
-            _name_argument(error, list(signature_of(schema)[0]["properties"]))
+            _name_argument(error, _parameter_names(node, endpoint))
             raise
-    last = own.trace.recorder.last_child_of(own)
+
+    # The router doesn't return which node responded, but it records that in the call's span.
+    call_span = span.trace.recorder.last_child_of(span)
     responder = ""
-    if last is not None:
-        responder = last.node or next((a.node for a in last.attempts if not a.error), "")
-    duration = round(1000 * (caller.clock.now() - started), 3)
-    return CallOutcome(result, is_complete, duration, responder, own.trace.id.hex())
+    if call_span is not None:
+        successful_nodes = (attempt.node for attempt in call_span.attempts if not attempt.error)
+        responder = call_span.node or next(successful_nodes, "")
+    duration_ms = round(1000 * (caller.clock.now() - started), 3)
+    return CallOutcome(result, is_complete, duration_ms, responder, span.trace.id.hex())
+
+
+async def _call_and_collect(
+    node: Node, endpoint: str, arguments: dict[str, Any] | list[Any], timeout: float
+) -> tuple[Any, bool]:
+    """Call an endpoint, and return its result and whether that result is complete."""
+    from microos._endpoints.stream import Stream
+
+    positional = tuple(arguments) if isinstance(arguments, list) else ()
+    keywords = arguments if isinstance(arguments, dict) else {}
+    called = features_of(node).calls.start_json(
+        endpoint,
+        positional,
+        keywords=keywords,
+        idempotent=False,
+        timeout=timeout,
+        stream_timeout=timeout,
+        only=None,
+    )
+    if isinstance(called, Stream):
+        return await _collect_stream(called)
+    return msgspec.json.decode(await called), True
 
 
 async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
     """Collect items until the stream ends or times out, and return `(items, is_finished)`."""
-    collected, size = [], 0
+    collected = []
+    size = 0
     async with stream as items:
         try:
             async for item in items:
@@ -103,12 +114,21 @@ async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
     return collected, True
 
 
+def _parameter_names(node: Node, endpoint: str) -> list[str]:
+    service, _, function = endpoint.rpartition(".")
+    schema = node.discovery.schema(service, function) or {}
+    parameters, _result = signature_of(schema)
+    return list(parameters["properties"])
+
+
 def _name_argument(error: RejectedError, names: list[str]) -> None:
     """Add the path of an invalid argument as a detail, naming the parameter as in `order.id`."""
     path = str(error.facts.get("path", ""))
     position = re.fullmatch(r"\$\[(\d+)\](.*)", path)
-    if position is not None and int(position[1]) < len(names):
-        path = f"$.{names[int(position[1])]}{position[2]}"
+    if position is not None:  # A positional argument, as in `$[0].id`.
+        index = int(position[1])
+        if index < len(names):
+            path = f"$.{names[index]}{position[2]}"
     if path.startswith("$."):
         path = path.removeprefix("$.")
         error.facts["details"] = [{"path": path, "message": str(error.facts.get("problem", ""))}]

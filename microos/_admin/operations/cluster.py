@@ -19,7 +19,7 @@ from microos._cluster.statistics import NodeStatistics
 from microos._node.internals import features_of
 from microos._security.access import ADMIN_READ
 from microos.errors import NoQuorumError, RejectedError, ShutdownError, UnavailableError
-from microos.gossip.members import MemberState, listed_members
+from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._findings import LEVELS
 
 if TYPE_CHECKING:
@@ -84,32 +84,60 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
     Example:
         microos members --json
     """
-    from microos._cluster.membership.health import health_of
+    everyone = node.members()
+    now = caller.clock.now()
+    wall_time = caller.clock.wall()
+    heartbeats = node.discovery.heartbeats(limit=len(everyone))
+    last_seen = {each.node: _seconds_between(each.time, wall_time) for each in heartbeats}
 
-    known, now, wall = node.members(), caller.clock.now(), caller.clock.wall()
-    heartbeats = node.discovery.heartbeats(limit=len(known))
-    last_seen = {each.node: round(max(0.0, wall - each.time), 3) for each in heartbeats}
     rows: dict[str, MemberStatus] = {}
-    for member in known if all else listed_members(known):
-        health, is_alive = health_of(member), member.state <= MemberState.SUSPECT
-        row = project(
+    listed = everyone if all else listed_members(everyone)
+    for member in listed:
+        rows[member.node_id] = project(
             MemberStatus,
             member,
             node=member.node_id,
             address=str(member.address),
             state=member.state.name.lower(),
-            ready=health.phase == "ready" if is_alive and health.since else None,
-            seconds=round(max(0.0, now - member.since), 3),
+            ready=_readiness_of(member),
+            seconds=_seconds_between(member.since, now),
             last_seen=last_seen.get(member.node_id),
         )
-        rows[member.node_id] = row
-    for each in node.monitor.outages():
-        if each.kind == "node":  # Gossip may have forgotten the voter, or when it went down.
-            row = MemberStatus(
-                each.name, each.address, "dead", None, 0, 0, 0, each.node_id, {}, None
-            )
-            rows.setdefault(each.node_id, row).seconds = round(max(0.0, wall - each.since), 3)
+    # Gossip may have forgotten a voter that is down, or when it went down, but the monitor hasn't.
+    for outage in node.monitor.outages():
+        if outage.kind == "node":
+            row = rows.setdefault(outage.node_id, _forgotten_member(outage))
+            row.seconds = _seconds_between(outage.since, wall_time)
     return list(rows.values())
+
+
+def _seconds_between(start: float, end: float) -> float:
+    return round(max(0.0, end - start), 3)
+
+
+def _readiness_of(member: GossipMember) -> bool | None:
+    from microos._cluster.membership.health import health_of
+
+    health = health_of(member)
+    is_down = member.state > MemberState.SUSPECT
+    if is_down or not health.since:
+        return None
+    return health.phase == "ready"
+
+
+def _forgotten_member(outage: microos.monitor.Outage) -> MemberStatus:
+    return MemberStatus(
+        name=outage.name,
+        address=outage.address,
+        state="dead",
+        ready=None,
+        seconds=0,
+        incarnation=0,
+        score=0,
+        node=outage.node_id,
+        labels={},
+        last_seen=None,
+    )
 
 
 def _show_status(status: Any, _: Arguments) -> Output:
@@ -134,7 +162,8 @@ async def status(node: Node) -> NodeStatus:
     Example:
         microos status --node 127.0.0.1:7947
     """
-    endpoints, store = node.router.statistics().endpoints, {}
+    endpoints = node.router.statistics().endpoints
+    store = {}
     with suppress(NoQuorumError):
         store = msgspec.structs.asdict(node.kv.statistics())
     counters = ("calls", "success", "error", "retries")
@@ -177,10 +206,11 @@ async def doctor(
         microos doctor
         microos doctor --level critical --json
     """
-    found = await node.monitor.findings(
-        test_network=True, timeout=min(caller.timeout / 4.5, DOCTOR_WAIT)
-    )
-    return [each for each in found if LEVELS.index(each.level) <= LEVELS.index(level)]
+    # With the network test, this can take four times its timeout, and we need time to respond.
+    timeout = min(caller.timeout / 4.5, DOCTOR_WAIT)
+    findings = await node.monitor.findings(test_network=True, timeout=timeout)
+    # `LEVELS` starts with the most severe level.
+    return [each for each in findings if LEVELS.index(each.level) <= LEVELS.index(level)]
 
 
 # The returned token grants cluster-wide read access, so `microos:node:read` isn't sufficient.
@@ -262,16 +292,17 @@ async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
     import trio
 
     _check_may_leave(node)
+    # The process exits once the departure is confirmed, so the response must be sent first.
+    confirm_departure = features_of(node).kernel.shutdown.leave_confirmed.set
     # Shield against cancellation, because the node must finish leaving even if the client
-    # disconnects. The process exits once the departure is confirmed, so the response must be sent
-    # first.
+    # disconnects.
     with trio.CancelScope(shield=True):
         try:
             await node.leave()
-        except ShutdownError:
-            caller.after_response = features_of(node).kernel.shutdown.leave_confirmed.set
+        except ShutdownError:  # The handover is incomplete, but the node has stopped all the same.
+            caller.after_response = confirm_departure
             raise
-    caller.after_response = features_of(node).kernel.shutdown.leave_confirmed.set
+    caller.after_response = confirm_departure
     yield NodeLeft(node.name)
 
 
@@ -281,22 +312,23 @@ def _check_may_leave(node: Node) -> None:
     Raises:
         RejectedError: If it isn't safe for the node to leave yet.
     """
-    now = node.statistics()
+    status = node.statistics()
     # In a two-voter cluster, either voter can leave, because the remaining voter forms a majority
     # on its own.
-    if now.name in now.voters and len(now.voters) > 2 and not now.voters_may_fail:
+    is_voter = status.name in status.voters
+    if is_voter and len(status.voters) > 2 and not status.voters_may_fail:
         raise RejectedError(
-            f"node {now.name!r} cannot leave now: too many of the {len(now.voters)} voters are "
-            "down, so the cluster would permanently lose its quorum; restart those nodes, or "
+            f"node {status.name!r} cannot leave now: too many of the {len(status.voters)} voters "
+            "are down, so the cluster would permanently lose its quorum; restart those nodes, or "
             "wait until `microos status` shows a `voters_may_fail` of at least 1",
             reason="needed",
         )
-    if now.members_alive < 2 or not now.ready:
+    if status.members_alive < 2 or not status.ready:
         return
     store = node.kv.statistics()
     if store.slots and store.under_replicated:
         raise RejectedError(
-            f"node {now.name!r} cannot leave now: it may hold the last replica of some keys, "
+            f"node {status.name!r} cannot leave now: it may hold the last replica of some keys, "
             f"because {store.under_replicated} slots are under-replicated; wait until `microos "
             "ring show` reports 0 `under_replicated`, or remove dead nodes with `microos ring "
             "force-remove`",

@@ -216,10 +216,13 @@ async def set_value(
     from microos._admin.json_edits import apply_edits
     from microos.config._config import CHECK_TIMEOUT
 
-    config, deadline = node.config, caller.clock.now() + caller.timeout
+    deadline = caller.clock.now() + caller.timeout
     if caller.sends_json and not secret:
-        value, required = await apply_edits(node, path, value, base_version)
-        if_version = required if if_version is None else if_version
+        # JSON has lost the types and the secrets of the stored value, so apply only the edits.
+        value, required_version = await apply_edits(node, path, value, base_version)
+        if if_version is None:
+            if_version = required_version
+
     check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
     errors, missing = await features_of(node).config_edits.check_write(
         path, value, if_version=if_version, secret=secret, timeout=check_timeout
@@ -231,19 +234,26 @@ async def set_value(
             "the value, or pass --force to store it anyway",
             details=[{"path": each.path, "message": each.message} for each in errors],
         )
-    written = ConfigWritten(path, 0, errors=errors, dry_run=dry_run, missing=missing)
+
+    written = ConfigWritten(path, version=0, errors=errors, dry_run=dry_run, missing=missing)
     if not dry_run:
         timeout = max(0.0, deadline - caller.clock.now())
-        written.version = await config.set(
+        written.version = await node.config.set(
             path, value, if_version=if_version, reason=reason, secret=secret, timeout=timeout
         )
     with suppress(MicroosError):  # The account may have write-only access to this value.
         if dry_run:
-            written.version = config.read(path, secrets="masked").version
-        for source in config.sources(path):
-            if source.layer in ("environment", "override") and source.value is not None:
-                written.overridden_by = source.layer  # Later layers take precedence.
+            written.version = node.config.read(path, secrets="masked").version
+        written.overridden_by = _overriding_layer(node, path)
     return written
+
+
+def _overriding_layer(node: Node, path: str) -> str:
+    """Return the layer that hides the cluster's value on this node, or an empty string."""
+    for source in reversed(node.config.sources(path)):  # Later layers take precedence.
+        if source.layer in ("environment", "override") and source.value is not None:
+            return source.layer
+    return ""
 
 
 @operation(
@@ -325,8 +335,10 @@ async def diff(
                 f"config {path!r} has no version {version} in the retained history; "
                 "`microos config history` lists the available versions"
             )
+        if values[version] is None:
+            return []
         encoded = msgspec.json.encode(to_jsonable(values[version]), order="sorted").decode()
-        return [] if values[version] is None else msgspec.json.format(encoded).splitlines()
+        return msgspec.json.format(encoded).splitlines()
 
     second = second or max(values, default=first)
     names = (f"{path} version {first}", f"{path} version {second}")

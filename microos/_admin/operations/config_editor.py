@@ -59,14 +59,16 @@ class DocumentValidation(Struct):
 )
 async def list_documents(node: Node) -> list[DocumentSummary]:
     """List the config documents, with the current version and latest change of each."""
-    last = {
-        change.target: (milliseconds(change.time), f"{change.actor}@{change.node}".lstrip("@"))
-        for change in reversed(node.config.audit(limit=1000))
-    }
-    return [
-        DocumentSummary(name, node.config.read(name, secrets="masked").version, *last.get(name, ()))
-        for name in node.config.paths()
-    ]
+    # The audit log lists the newest change first, so reverse it to let that one win.
+    last_changes = {change.target: change for change in reversed(node.config.audit(limit=1000))}
+    summaries = []
+    for name in node.config.paths():
+        summary = DocumentSummary(name, node.config.read(name, secrets="masked").version)
+        if change := last_changes.get(name):
+            summary.time = milliseconds(change.time)
+            summary.author = f"{change.actor}@{change.node}".lstrip("@")
+        summaries.append(summary)
+    return summaries
 
 
 @http_operation(
@@ -82,7 +84,8 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
     name = path.partition(".")[0]
     if name not in node.config.paths():
         return None
-    effective, versions = node.config.read(name, secrets="masked"), node.config.history(name)
+    effective = node.config.read(name, secrets="masked")
+    versions = node.config.history(name)
     history = [project(DocumentRevision, each, time=milliseconds(each.time)) for each in versions]
     value = history[0].value if history else None
     is_same = effective.value == value or repr(effective.value) == repr(value)  # NaN != NaN.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import quote
 
@@ -54,8 +54,11 @@ EVENT_MESSAGES = {
 
 WARNING_EVENTS = ("breaker.opened", "lock.lost", "member.died", "service.disappeared")
 
-POLL_INTERVAL, TRAFFIC_INTERVAL = 0.25, 2.0
-"""Seconds between polls for changes, and between traffic notifications."""
+POLL_INTERVAL = 0.25
+"""Seconds between polls for changes."""
+
+TRAFFIC_INTERVAL = 2.0
+"""Seconds between traffic notifications."""
 
 
 class NodeState(Struct):
@@ -102,7 +105,6 @@ class ClusterSummary(Struct):
 )
 async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name, members and health, and the authenticated account."""
-
     cluster = ClusterView(node)
     nodes = [NodeState(*each) for each in cluster.states.items()]
     findings = await current_findings(node)
@@ -118,12 +120,12 @@ async def summarize(node: Node) -> ClusterSummary:
         user=_console_user(),
         nodes=nodes,
         alerts=AlertCounts(
-            len(findings),
-            kinds["service"],
-            kinds["node"],
-            kinds["group"],
-            kinds["task"],
-            kinds["lock"],
+            overview=len(findings),
+            services=kinds["service"],
+            nodes=kinds["node"],
+            events=kinds["group"],
+            tasks=kinds["task"],
+            locks=kinds["lock"],
         ),
         health=levels,
     )
@@ -198,21 +200,26 @@ def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
     names = {*cluster.states, *cluster.services, finding.subject}
 
     def capitalize(text: str) -> str:
-        first = re.split("[ ,;]", text, maxsplit=1)[0]
-        return text if first in names or not first.isalpha() else text[0].upper() + text[1:]
+        # Names and identifiers are case-sensitive, so only an ordinary word may be changed.
+        first_word = re.split("[ ,;]", text, maxsplit=1)[0]
+        if first_word in names or not first_word.isalpha():
+            return text
+        return text[0].upper() + text[1:]
 
-    is_about_calls = finding.check == "error_rate"
+    history = []
+    if finding.check == "error_rate":
+        history = cluster.traffic.of_service(finding.subject).error_rates()
     return Alert(
-        f"{finding.check} {finding.subject}",
-        finding.check,
-        finding.subject,
-        level_of(finding),
-        capitalize(title),
-        "".join(f"{capitalize(each)}." for each in details),
-        f"{capitalize(finding.advice)}.",
-        milliseconds(finding.since),
-        finding.links,
-        cluster.traffic.of_service(finding.subject).error_rates() if is_about_calls else [],
+        id=f"{finding.check} {finding.subject}",
+        check=finding.check,
+        subject=finding.subject,
+        level=level_of(finding),
+        title=capitalize(title),
+        text="".join(f"{capitalize(each)}." for each in details),
+        advice=f"{capitalize(finding.advice)}.",
+        since=milliseconds(finding.since),
+        links=finding.links,
+        history=history,
     )
 
 
@@ -236,17 +243,23 @@ class ClusterOverview(Struct):
 async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterOverview:
     """Return the cluster's health, alerts, call totals and latest events."""
     cluster = await ClusterView.with_traffic(caller, span)
-    status, calls = cluster.statistics, cluster.traffic.kinds["rpc"]
+    status = cluster.statistics
+    calls = cluster.traffic.kinds["rpc"]
     alerts = [alert_of(finding, cluster) for finding in cluster.findings]
-    histories = calls.rates(), calls.error_rates(), calls.quantiles(0.99)
+    is_empty = not cluster.services and not alerts
     voters_up = sum(cluster.states.get(name) == "alive" for name in status.voters)
     return ClusterOverview(
-        health=worst_level(alert.level for alert in alerts)
-        if cluster.services or alerts
-        else "empty",
+        health="empty" if is_empty else worst_level(alert.level for alert in alerts),
         alerts=alerts,
         service_count=len(cluster.services),
-        metrics=CallTotals(calls.rate, calls.error_rate, calls.quantile(0.99), *histories),
+        metrics=CallTotals(
+            rate=calls.rate,
+            error_rate=calls.error_rate,
+            p99_ms=calls.quantile(0.99),
+            rate_history=calls.rates(),
+            error_rate_history=calls.error_rates(),
+            p99_history=calls.quantiles(0.99),
+        ),
         store=SlotCounts(RING_SLOTS, RING_SLOTS - node.kv.statistics().under_replicated),
         raft=QuorumSummary(status.leader, status.raft_term, len(status.voters), voters_up),
         events=await _latest_events(node),
@@ -258,20 +271,23 @@ async def _latest_events(node: Node) -> list[EventNotice]:
         return []
     notices = []
     for event in await node.events.search("microos.**", limit=8, reverse=True):
-        kind, value = event.topic.removeprefix("microos."), event.value
-        if kind in EVENT_MESSAGES:
-            message, href = EVENT_MESSAGES[kind]
-            is_warning = kind in WARNING_EVENTS or value.get("health", "passing") != "passing"
-            notices.append(
-                EventNotice(
-                    event.id,
-                    milliseconds(event.time),
-                    kind,
-                    "warn" if is_warning else "info",
-                    message.format_map(value),
-                    href.format_map({name: quote(str(value[name]), safe="") for name in value}),
-                )
+        kind = event.topic.removeprefix("microos.")
+        if kind not in EVENT_MESSAGES:
+            continue
+        message_template, link_template = EVENT_MESSAGES[kind]
+        fields = event.value
+        quoted_fields = {name: quote(str(value), safe="") for name, value in fields.items()}
+        is_warning = kind in WARNING_EVENTS or fields.get("health", "passing") != "passing"
+        notices.append(
+            EventNotice(
+                id=event.id,
+                time=milliseconds(event.time),
+                kind=kind,
+                level="warn" if is_warning else "info",
+                message=message_template.format_map(fields),
+                href=link_template.format_map(quoted_fields),
             )
+        )
     return notices
 
 
@@ -315,23 +331,16 @@ def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
 @http_operation("dashboard.metrics", "GET /metrics", scope="microos:node:read", resource="history")
 async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterCharts:
     """Return charts of calls, the KV store, CPU usage and Raft commits."""
-    from statistics import median
-
     cluster = await ClusterView.with_traffic(caller, span)
-    kinds, cpu = cluster.traffic.kinds, cluster.traffic.cpu
+    kinds = cluster.traffic.kinds
 
     def latency(kind: str) -> list[ChartSeries]:
         return [
-            ChartSeries(f"p{p}", repeat_points(kinds[kind].quantiles(p / 100)))
-            for p in (50, 90, 99)
+            ChartSeries(f"p{percentile}", repeat_points(kinds[kind].quantiles(percentile / 100)))
+            for percentile in (50, 90, 99)
         ]
 
-    busiest = max(cpu, key=lambda name: cpu[name][-1] or 0.0, default="")
-    known = ([v for v in point if v is not None] for point in zip(*cpu.values(), strict=True))
-    usage = [
-        ChartSeries("median", repeat_points([median(each) if each else None for each in known])),
-        ChartSeries(f"highest: {busiest}", repeat_points(cpu.get(busiest, []))),
-    ]
+    usage = _cpu_series(cluster.traffic.cpu)
     errors = ChartSeries("errors", repeat_points(kinds["rpc"].error_rates()), is_error=True)
     rates = ChartSeries("calls", repeat_points(kinds["rpc"].rates()))
     drawn = [
@@ -343,6 +352,21 @@ async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> Clus
         Chart("raft.commit", "ms", "Raft commit latency", latency("commit")),
     ]
     return ClusterCharts(cluster.now - 1000 * span, cluster.now, drawn, annotations_of(cluster))
+
+
+def _cpu_series(usage_by_node: Mapping[str, Sequence[float | None]]) -> list[ChartSeries]:
+    """Return the median CPU usage of all nodes, and that of the node that is busiest now."""
+    from statistics import median
+
+    medians = []
+    for samples in zip(*usage_by_node.values(), strict=True):
+        measured = [sample for sample in samples if sample is not None]
+        medians.append(median(measured) if measured else None)
+    busiest = max(usage_by_node, key=lambda name: usage_by_node[name][-1] or 0.0, default="")
+    return [
+        ChartSeries("median", repeat_points(medians)),
+        ChartSeries(f"highest: {busiest}", repeat_points(usage_by_node.get(busiest, []))),
+    ]
 
 
 @http_operation(
@@ -365,6 +389,23 @@ async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[li
         previous = current
 
 
+_TASK_PATHS = ("tasks", "task-counts", "schedules")
+_REPLICATED_PATHS = ("config", "streams", "events", "access")
+_TRAFFIC_PATHS = (
+    "cluster",
+    "findings",
+    "overview",
+    "service-map",
+    "services",
+    "nodes",
+    "raft",
+    "metrics",
+    "store",
+    "databases",
+    "groups",
+)
+
+
 def _dependencies(node: Node, now: float) -> dict[str, Any]:
     """Map each top-level API path segment to the state that its responses depend on."""
     status = node.statistics()
@@ -374,23 +415,13 @@ def _dependencies(node: Node, now: float) -> dict[str, Any]:
         [(each.name, each.health, each.version) for each in node.discovery.all_instances()],
         [each.name for each in node.monitor.outages()],
     )
-    replicated = ("config", "streams", "events", "access")
-    traffic = (
-        "cluster",
-        "findings",
-        "overview",
-        "service-map",
-        "services",
-        "nodes",
-        "raft",
-        "metrics",
-    )
+    ring, _ = features_of(node).kernel.ring.current()
+    # What changes continually depends on this counter, which advances at a fixed interval.
+    tick = now // TRAFFIC_INTERVAL
     return {
-        "ring": (cluster, features_of(node).kernel.ring.current()[0].revision),
-        "locks": (cluster, status.raft_applied_index, now // TRAFFIC_INTERVAL),  # Leases age.
-        **dict.fromkeys(("tasks", "task-counts", "schedules"), (cluster, now // TRAFFIC_INTERVAL)),
-        **dict.fromkeys(replicated, (cluster, status.raft_applied_index)),
-        **dict.fromkeys(
-            (*traffic, "store", "databases", "groups"), (cluster, now // TRAFFIC_INTERVAL)
-        ),
+        "ring": (cluster, ring.revision),
+        "locks": (cluster, status.raft_applied_index, tick),  # Leases age.
+        **dict.fromkeys(_TASK_PATHS, (cluster, tick)),
+        **dict.fromkeys(_REPLICATED_PATHS, (cluster, status.raft_applied_index)),
+        **dict.fromkeys(_TRAFFIC_PATHS, (cluster, tick)),
     }

@@ -140,15 +140,18 @@ async def search(
         microos db search shop orders 'customer__in=["ann", "bob"]'
         microos db search shop orders 'zip="1010"' --order-by total
     """
-    handle, after = node.db.table(table, database=database), ""
-    while limit > 0:
-        size = min(limit, limits.DB_PAGE_MAX)
+    handle = node.db.table(table, database=database)
+    remaining = limit
+    after = ""
+    while remaining > 0:
+        size = min(remaining, limits.DB_PAGE_MAX)
         page = await handle.search(
             order_by=order_by, reverse=reverse, limit=size, after=after, timeout=timeout, **where
         )
         for record in page:
             yield record
-        limit, after = limit - len(page), page.next
+        remaining -= len(page)
+        after = page.next
         if not after:
             return
 
@@ -259,7 +262,8 @@ async def list_traffic(
     node: Node, span: Period = 900, *, caller: AdminCaller
 ) -> list[DatabaseTraffic]:
     """Return the health and traffic of every database."""
-    cluster, servers = await ClusterView.with_traffic(caller, span), node.db.all()
+    cluster = await ClusterView.with_traffic(caller, span)
+    servers = node.db.all()
     rows = []
     for name in sorted({each.database for each in servers}):
         nodes = [each for each in servers if each.database == name]

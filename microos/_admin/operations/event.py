@@ -311,7 +311,7 @@ def _show_failures(failures: Any, _: Arguments) -> Output:
             "event": each["event_id"],
             "key": each["key"],
             "attempts": each["attempts"],
-            "failed": each["time"] and local_time(each["time"]),
+            "failed": local_time(each["time"]) if each["time"] else "",
             "error": each["error"],
             "payload": value,
             "trace": each["trace"],
@@ -567,12 +567,17 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
     from microos._telemetry.span_recorder import span
 
     published = 0
+    # Consecutive events that have these three in common can be published together.
     runs = groupby(events, lambda event: (event.topic, event.content_type, event.traceparent))
-    for (topic, content_type, trace), group in runs:
+    for (topic, content_type, traceparent), group in runs:
         run = list(group)
-        parent = {"traceparent": trace, "tracestate": run[0].metadata.get("tracestate", "")}
+        # An event's own trace context takes precedence over that of the HTTP request.
+        parent = caller.headers
+        if traceparent:
+            tracestate = run[0].metadata.get("tracestate", "")
+            parent = {"traceparent": traceparent, "tracestate": tracestate}
         try:
-            with span("cloudevents", parent=parent if trace else caller.headers):
+            with span("cloudevents", parent=parent):
                 await node.events.topic(topic).publish_many(
                     [event.value for event in run],
                     keys=[event.key for event in run],
@@ -583,6 +588,7 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
         except (UnavailableError, RejectedError, TypeError, ValueError) as error:
             if not published:
                 raise
+            # These errors would tell the client that nothing happened, which is no longer true.
             raise UncertainError(
                 f"only the first {published} of {len(events)} events were published: {error}; "
                 "it is safe to send them all again",

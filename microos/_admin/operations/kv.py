@@ -64,7 +64,8 @@ def _state(bucket: str, key: str, item: Item[Any] | None) -> KeyState:
 
 
 def _check_condition(arguments: Arguments) -> None:
-    if_absent, if_version = arguments.get("if_absent"), arguments["if_version"]
+    if_absent = arguments.get("if_absent")  # `delete` doesn't have this option.
+    if_version = arguments["if_version"]
     version = int(if_version or 0)
     if if_absent and version:
         raise ValueError("--if-absent and --if-version are mutually exclusive")
@@ -187,11 +188,16 @@ async def put(
         microos kv put names ann '"Ann"'
         microos kv put names ann Ann --text
     """
+    expected_version = None
+    if if_version:
+        expected_version = int(if_version)
+    elif if_absent:
+        expected_version = 0
     version = await node.kv.existing_bucket(bucket).put(
         key,
         value,
         ttl=ttl,
-        if_version=int(if_version or 0) if if_absent or if_version else None,
+        if_version=expected_version,
         consistency="one" if one else None,
         timeout=timeout,
     )
@@ -295,9 +301,8 @@ async def move(
     """
     from microos.kv._move import BucketMove
 
-    source, target = features_of(node).buckets.ends_of_move(
-        bucket, destination == "engine", durable
-    )
+    to_engine = destination == "engine"
+    source, target = features_of(node).buckets.ends_of_move(bucket, to_engine, durable)
     progress = BucketMove(source, target, overwrite=overwrite, wait=timeout)
     yield KeysMoved(0, 0)  # The command's timeout applies to its first item.
     while await progress.move_batch():
@@ -337,17 +342,19 @@ class StoreSummary(CallRates):
 @http_operation("kv.summary", "GET /store", scope="microos:kv:read", resource="kv.list")
 async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> StoreSummary:
     """Return the KV store's replication state, traffic and buckets."""
-    cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
+    cluster = await ClusterView.with_traffic(caller, span)
+    store = node.kv.statistics()
+    ring, _ = features_of(node).kernel.ring.current()
     alive = {member.node_id for member in cluster.members if cluster.states[member.name] == "alive"}
     names = {member.node_id: member.name for member in node.members() if member.name}
-    down = {owner.node_id for owner in features_of(node).kernel.ring.current()[0].holdings} - alive
+    down = {owner.node_id for owner in ring.holdings} - alive
     problems: list[str] = []
     buckets = await features_of(node).buckets.names(caller.timeout, problems)
     return StoreSummary(
         *rates_of(cluster.traffic.kinds["kv"]),
         slots=limits.RING_SLOTS,
         fully_replicated=limits.RING_SLOTS - store.under_replicated,
-        unavailable=sorted({names.get(each, each) for each in sorted(down)}),
+        unavailable=sorted({names.get(each, each) for each in down}),
         entries=store.entries,
         memory_bytes=store.bytes_kept,
         memory_limit_bytes=store.bytes_max,
@@ -384,24 +391,30 @@ async def list_keys(
     from microos.ring.ring import seed_of, slot_of
 
     cluster = ClusterView(node)
-    ring = features_of(node).kernel.ring.current()[0]
+    ring, _ = features_of(node).kernel.ring.current()
+    members = {
+        member.node_id: ReplicaState(member.name, member.state.name.lower())
+        for member in node.members()
+    }
+    status = cluster.statistics
+    leader_first = sorted(status.voters, key=lambda name: name != status.leader)
+    voters = [ReplicaState(name, cluster.states.get(name, "dead")) for name in leader_first]
+
+    def placement_of(key: str) -> KeyPlacement:
+        if features_of(node).buckets.is_external(bucket):
+            return KeyPlacement(key, slot=None, replicas=[])
+        if node.kv.is_durable(bucket):  # Its keys are stored in the Raft log.
+            return KeyPlacement(key, slot=None, replicas=voters)
+        slot = slot_of(seed_of(bucket), key.encode())
+        owner_ids = [owner.node_id for owner in ring.current(slot)]
+        replicas = [members[node_id] for node_id in owner_ids if node_id in members]
+        return KeyPlacement(key, slot, replicas)
+
     page = KeyPage(bucket, [])
-    members = {m.node_id: ReplicaState(m.name, m.state.name.lower()) for m in node.members()}
-    names = sorted(cluster.statistics.voters, key=lambda name: name != cluster.statistics.leader)
-    voters = [ReplicaState(name, cluster.states.get(name, "dead")) for name in names]
     async with node.kv.existing_bucket(bucket).scan(prefix, after=after) as items:
-        async for key, _ in items:
-            if len(page.entries) == PAGE_SIZE:
+        async for key, _value in items:
+            if len(page.entries) == PAGE_SIZE:  # This key proves that there is another page.
                 page.next = page.entries[-1].key
                 break
-            placement = KeyPlacement(key, None, voters)
-            if features_of(node).buckets.is_external(bucket):
-                placement.replicas = []
-            elif not node.kv.is_durable(bucket):
-                placement.slot = slot_of(seed_of(bucket), key.encode())
-                owners = ring.current(placement.slot)
-                placement.replicas = [
-                    members[each.node_id] for each in owners if each.node_id in members
-                ]
-            page.entries.append(placement)
+            page.entries.append(placement_of(key))
     return page

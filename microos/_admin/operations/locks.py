@@ -78,9 +78,10 @@ async def hold(
     async with lock as lease:
         # Handle cancellation by exiting the block normally, because only a normal exit waits until
         # the lock has been released.
-        caller.on_cancel = released = trio.Event()
+        cancelled = trio.Event()
+        caller.on_cancel = cancelled
         yield LockHeld(name, lease.token)
-        await released.wait()
+        await cancelled.wait()
 
 
 class LockHolder(Struct):
@@ -108,7 +109,8 @@ def _show_holders(holders: Any, arguments: Arguments) -> Output:
         "namespace name node host pid age waiters token",
         age=lambda row: f"{row['age']:.0f}s",
     )
-    if arguments["name"] and (queue := [each for row in holders for each in row["queue"]]):
+    queue = [waiter for holder in holders for waiter in holder["queue"]]
+    if arguments["name"] and queue:
         yield ""
         cells = {"waiter": lambda row: row["node"], "since": time_cell("since")}
         yield TextTable(queue, "waiter host pid since", **cells)
@@ -133,14 +135,18 @@ async def owners(node: Node, name: LockName = "") -> list[LockHolder]:
         microos locks nightly --json
     """
     ages = {each.owner.token: each.age for each in features_of(node).lease_ages.usage()}
-    holders, previous = [], None
-    for each in node.sync.owners():
-        if name in ("", each.name):
-            queue: tuple[microos.sync.LockWaiter, ...] = ()
-            if each.waiters and previous != (each.namespace, each.name):
-                queue = node.sync.waiters(each.name, namespace=each.namespace, limit=LISTED_WAITERS)
-            previous = each.namespace, each.name
-            holders.append(project(LockHolder, each, age=ages[each.token], queue=queue))
+    holders = []
+    previous_lock = None
+    for owner in node.sync.owners():
+        if name not in ("", owner.name):
+            continue
+        # The holders of one lock are consecutive, and only the first of them lists its queue.
+        lock = (owner.namespace, owner.name)
+        queue: tuple[microos.sync.LockWaiter, ...] = ()
+        if owner.waiters and lock != previous_lock:
+            queue = node.sync.waiters(owner.name, namespace=owner.namespace, limit=LISTED_WAITERS)
+        previous_lock = lock
+        holders.append(project(LockHolder, owner, age=ages[owner.token], queue=queue))
     return holders
 
 

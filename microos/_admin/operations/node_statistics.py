@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
@@ -10,12 +11,13 @@ from msgspec import Struct
 import microos.monitor
 from microos._admin.cluster_view import ClusterView, Period, failing_checks, milliseconds
 from microos._admin.registry import AdminCaller, http_operation
-from microos._base.types import NodeId, registered_id
+from microos._base.types import registered_id
 from microos._node.internals import features_of
 
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.auth._cluster import AdmittedMachine
+    from microos.gossip.members import GossipMember
 
 RaftRoleName = Literal["leader", "follower", "learner", "observer"]
 
@@ -59,58 +61,84 @@ class NodeDetail(Struct):
 async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> list[NodeDetail]:
     """Return the role, services and resource usage of every node."""
     cluster = await ClusterView.with_traffic(caller, span)
-    ring = features_of(node).kernel.ring.current()[0]
+    ring, _ = features_of(node).kernel.ring.current()
     zones = {member.node_id: member.zone for member in ring.members}
-    slots: Counter[str] = Counter()
-    for owner, held in ring.holdings.items():
-        slots[owner.node_id] += len(held)
+    slot_counts: Counter[str] = Counter()
+    for owner, slots in ring.holdings.items():
+        slot_counts[owner.node_id] += len(slots)
     machines = node.auth.cluster.machines()
     rights = {machine.node: _rights(machine) for machine in machines}
-    revoked = {
-        each.node: NodeDetail(
-            each.name, each.node, each.address, "revoked", milliseconds(each.revoked_at)
-        )
-        for each in machines
-        if each.revoked_at is not None
-    }
-    checks, rows = await failing_checks(caller), {}
-    for member in (each for each in cluster.members if each.node_id not in revoked):
-        name, state = member.name, cluster.states[member.name]
-        report, cpu = cluster.last_reports.get(name), cluster.traffic.cpu.get(name)
-        row = NodeDetail(
-            name,
-            member.node_id,
-            str(member.address),
-            state,
-            since=None if state == "alive" else cluster.since(member),
-            zone=zones.get(member.node_id, ""),
-            incarnation=member.incarnation,
-            services=[f"{each.service} {each.version}".strip() for each in cluster.served[name]],
-            raft_role=_role(cluster, name),
-            slots=slots[member.node_id],
-            rights=rights.get(registered_id(member.node_id), ""),
-            cpu=cpu[-1] if cpu else None,
-            checks=[each for each in checks if each.node == name],
-        )
-        if report is not None:
-            row.version, row.memory_bytes, row.uptime_s = (
-                report.version,
-                report.memory,
-                report.uptime,
-            )
+    revoked = _revoked_machines(machines)
+    checks = await failing_checks(caller)
+
+    rows: dict[str, NodeDetail] = {}
+    for member in cluster.members:
+        if member.node_id in revoked:
+            continue
+        row = _describe_member(cluster, member)
+        row.zone = zones.get(member.node_id, "")
+        row.slots = slot_counts[member.node_id]
+        row.rights = rights.get(registered_id(member.node_id), "")
+        row.checks = [check for check in checks if check.node == member.name]
         rows[member.node_id] = row
-    stopped = {each.node for each in node.monitor.nodes() if each.state == "left"}
-    for each in node.monitor.outages():
-        if each.kind == "node":
-            state = "stopped" if each.node_id in stopped else "dead"
-            row = NodeDetail(each.name, each.node_id, each.address, state)
-            rows.setdefault(NodeId(each.node_id), row).since = milliseconds(each.since)
+    _add_outages(node, rows)
     return [*rows.values(), *revoked.values()]
+
+
+def _describe_member(cluster: ClusterView, member: GossipMember) -> NodeDetail:
+    """Return what gossip, Raft and the member's own reports say about it."""
+    name = member.name
+    state = cluster.states[name]
+    row = NodeDetail(
+        name=name,
+        id=member.node_id,
+        address=str(member.address),
+        state=state,
+        incarnation=member.incarnation,
+        services=[f"{each.service} {each.version}".strip() for each in cluster.served[name]],
+        raft_role=_role(cluster, name),
+    )
+    if state != "alive":
+        row.since = cluster.since(member)
+    cpu_history = cluster.traffic.cpu.get(name)
+    if cpu_history:
+        row.cpu = cpu_history[-1]
+    report = cluster.last_reports.get(name)
+    if report is not None:
+        row.version = report.version
+        row.memory_bytes = report.memory
+        row.uptime_s = report.uptime
+    return row
+
+
+def _add_outages(node: Node, rows: dict[str, NodeDetail]) -> None:
+    """Add the nodes that are down but no longer members, and say when each outage began."""
+    stopped_ids = {each.node for each in node.monitor.nodes() if each.state == "left"}
+    for outage in node.monitor.outages():
+        if outage.kind != "node":
+            continue
+        if outage.node_id not in rows:
+            state = "stopped" if outage.node_id in stopped_ids else "dead"
+            rows[outage.node_id] = NodeDetail(outage.name, outage.node_id, outage.address, state)
+        rows[outage.node_id].since = milliseconds(outage.since)
+
+
+def _revoked_machines(machines: Iterable[AdmittedMachine]) -> dict[str, NodeDetail]:
+    revoked = {}
+    for machine in machines:
+        if machine.revoked_at is not None:
+            since = milliseconds(machine.revoked_at)
+            revoked[machine.node] = NodeDetail(
+                machine.name, machine.node, machine.address, "revoked", since
+            )
+    return revoked
 
 
 def _rights(machine: AdmittedMachine) -> str:
     services = ", ".join(machine.services) or "all services"
-    return f"{'untrusted client that ' * machine.is_client}may register {services}"
+    if machine.is_client:
+        return f"untrusted client that may register {services}"
+    return f"may register {services}"
 
 
 def _role(cluster: ClusterView, name: str) -> RaftRoleName:
@@ -138,7 +166,8 @@ class RaftGroupLag(Struct):
 async def raft_group(node: Node, span: Period = 900, *, caller: AdminCaller) -> RaftGroupLag:
     """Return the voters and learners of the Raft group, with their replication lag."""
     cluster = await ClusterView.with_traffic(caller, span)
-    status, reports = cluster.statistics, cluster.traffic.reports.nodes
+    status = cluster.statistics
+    reports = cluster.traffic.reports.nodes
     # Cached reports may be slightly stale, so measure replication lag against the highest reported
     # index rather than this node's current index.
     newest = max((report.applied for report in reports.values()), default=0)

@@ -148,7 +148,10 @@ async def allow(
         microos policy allow 'orders.*' --source web --anyone
         microos policy allow 'kv.*/carts' --scope carts
     """
-    scope = ANYONE if anyone else scope or ANY_ACCOUNT
+    if anyone:
+        scope = ANYONE
+    elif not scope:
+        scope = ANY_ACCOUNT
     rule = await node.auth.policy.allow(
         resource, scope=scope, source=source, priority=priority, timeout=timeout
     )

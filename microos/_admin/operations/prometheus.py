@@ -47,7 +47,10 @@ async def targets(node: Node, service: ServiceName = "") -> list[TargetGroup]:
         )
     groups: dict[tuple[str, str, str], TargetGroup] = {}
     for instance in features_of(node).catalog.servers():
-        if service in ("", instance.service) and (group := _group_of(instance)):
+        if service not in ("", instance.service):
+            continue
+        group = _group_of(instance)
+        if group is not None:
             # Every worker of a server announces the same address, which is scraped only once.
             key = instance.service, group.targets[0], group.labels["__metrics_path__"]
             groups.setdefault(key, group)
@@ -59,7 +62,8 @@ def _group_of(instance: Instance) -> TargetGroup | None:
     from microos.service._external import parse_address
 
     try:
-        address, url = parse_address(instance.service, instance.url), urlsplit(instance.url)
+        address = parse_address(instance.service, instance.url)
+        url = urlsplit(instance.url)
     except ValueError:
         return None
     if url.scheme not in ("http", "https"):
@@ -71,9 +75,11 @@ def _group_of(instance: Instance) -> TargetGroup | None:
         "zone": instance.zone,
         "health": instance.health,
         "url": instance.url,
-        # One invalid label name would make Prometheus reject the whole response.
-        **{f"label_{re.sub('[^A-Za-z0-9_]', '_', k)}": v for k, v in instance.labels.items()},
     }
+    for name, value in instance.labels.items():
+        # One invalid label name would make Prometheus reject the whole response.
+        valid_name = re.sub("[^A-Za-z0-9_]", "_", name)
+        meta[f"label_{valid_name}"] = value
     path = instance.labels.get("metrics_path") or f"{url.path.rstrip('/')}/metrics"
     labels = {f"__meta_microos_{name}": value for name, value in meta.items()}
     return TargetGroup(

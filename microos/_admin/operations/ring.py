@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, Struct, UnsetType
@@ -14,7 +15,7 @@ from microos._node.internals import features_of
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.ring.ring import ReplicaOwner
+    from microos.ring.ring import ReplicaOwner, Ring
 
 GROUPS["ring"] = "Inspect data placement and remove dead replica owners."
 
@@ -61,8 +62,12 @@ def _show_ring(ring: Any, _: Arguments) -> Output:
     if ring["former"]:
         yield TextTable(ring["former"], "name replicas removal_reason node")
     if "slots" in ring:
-        padded = enumerate([*sets, (), ()] for sets in ring["slots"])
-        rows = ({"slot": slot, "owners": sets[0], "next": sets[1]} for slot, sets in padded)
+        rows = []
+        for slot, replica_sets in enumerate(ring["slots"]):
+            # A slot has no replica set until the ring is formed, and two while it is being moved.
+            owners = replica_sets[0] if replica_sets else ()
+            next_owners = replica_sets[1] if len(replica_sets) > 1 else ()
+            rows.append({"slot": slot, "owners": owners, "next": next_owners})
         yield TextTable(rows, "slot owners next")
 
 
@@ -91,47 +96,60 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     Example:
         microos ring show --json
     """
-    from microos.ring.epochs import DecommissionReason
-
-    ring = features_of(node).kernel.ring.current()[0]
+    ring, _ = features_of(node).kernel.ring.current()
     names = {member.node_id: member.name for member in node.members() if member.name}
-    members = {member.owner: member for member in ring.members}
-    first = Counter(row[0] for chain in ring.replica_sets for row in chain[:1])
-    proofs = {
-        owner: proof.name.lower()
-        for owner, proof in ring.decommissioned.items()
-        if isinstance(proof, DecommissionReason)
-    }
 
-    def name(owner: ReplicaOwner) -> str:
+    def name_of(owner: ReplicaOwner) -> str:
         return names.get(owner.node_id, owner.node_id)
 
-    return RingStatus(
+    status = RingStatus(
         epoch=ring.number,
         revision=ring.revision,
         paused=ring.paused,
         under_replicated=node.kv.statistics().under_replicated,
-        joint=sum(len(chain) == 2 for chain in ring.replica_sets),
-        members=[
-            project(
-                RingMemberStatus,
-                member,
-                node=member.node_id,
-                name=name(owner),
-                primaries=first[owner],
-                replicas=len(ring.slots_of(owner)),
-            )
-            for owner, member in members.items()
-        ],
-        former=[
-            FormerOwner(name(owner), len(held), proofs.get(owner, ""), owner.node_id)
-            for owner, held in ring.holdings.items()
-            if owner not in members or owner in ring.decommissioned
-        ],
-        slots=[[list(map(name, row)) for row in chain] for chain in ring.replica_sets]
-        if slots
-        else UNSET,
+        joint=sum(len(replica_sets) == 2 for replica_sets in ring.replica_sets),
+        members=_current_members(ring, name_of),
+        former=_former_owners(ring, name_of),
     )
+    if slots:
+        status.slots = [
+            [list(map(name_of, owners)) for owners in replica_sets]
+            for replica_sets in ring.replica_sets
+        ]
+    return status
+
+
+def _current_members(ring: Ring, name_of: Callable[[ReplicaOwner], str]) -> list[RingMemberStatus]:
+    primary_counts: Counter[ReplicaOwner] = Counter()
+    for replica_sets in ring.replica_sets:
+        if replica_sets:
+            current_owners = replica_sets[0]
+            primary_counts[current_owners[0]] += 1
+    return [
+        project(
+            RingMemberStatus,
+            member,
+            node=member.node_id,
+            name=name_of(member.owner),
+            primaries=primary_counts[member.owner],
+            replicas=len(ring.slots_of(member.owner)),
+        )
+        for member in ring.members
+    ]
+
+
+def _former_owners(ring: Ring, name_of: Callable[[ReplicaOwner], str]) -> list[FormerOwner]:
+    from microos.ring.epochs import DecommissionReason
+
+    current_owners = {member.owner for member in ring.members}
+    former = []
+    for owner, slots in ring.holdings.items():
+        if owner in current_owners and owner not in ring.decommissioned:
+            continue
+        reason = ring.decommissioned.get(owner)
+        reason_name = reason.name.lower() if isinstance(reason, DecommissionReason) else ""
+        former.append(FormerOwner(name_of(owner), len(slots), reason_name, owner.node_id))
+    return former
 
 
 @operation(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
@@ -15,6 +15,7 @@ from microos._admin.cluster_view import (
     ClusterView,
     HealthLevel,
     Period,
+    TrafficSummary,
     failing_checks,
     level_of,
     milliseconds,
@@ -29,6 +30,7 @@ from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
+    from microos.discovery._instance import Instance
     from microos.metrics._traffic import CallSeries
 
 TOPICS_TIMEOUT = 2.0
@@ -67,44 +69,70 @@ class ServiceMap(Struct):
 
 async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[TopicFlow], str]:
     """Return the subscribed topics that the caller may read, and why they are incomplete."""
-    from microos.event._topic import may_see
-    from microos.metrics._traffic import application_of
-
-    events, topics = cluster.node.events, dict[str, TopicFlow]()
     if not caller.access.has_scope("event.search", "microos:event:read"):
         return [], ""
-
-    def add(patterns: tuple[str, ...], subscriber: TopicSubscriber) -> None:
-        for pattern in (each for each in patterns if may_see(caller.access, each)):
-            subscribers = topics.setdefault(pattern, TopicFlow(pattern)).subscribers
-            if subscriber not in subscribers:
-                subscribers.append(subscriber)
-
-    def publisher(origin: str) -> str:
-        """Name a publisher like a caller, so that an application's workers share one box."""
-        served = cluster.served.get(origin, ())
-        return served[0].service if len(served) == 1 else application_of(origin)
-
-    for name, instances in cluster.services.items():
-        for each in (each for instance in instances for each in instance.subscriptions):
-            add(each.patterns, TopicSubscriber(name, each.group))
-    problem, since = "the event store didn't respond in time", cluster.now / 1000 - cluster.period
+    flows = _TopicFlows(cluster, caller)
+    flows.add_transient_subscribers()
+    # The rest comes from the event store. If that is down, a partial map is better than none.
     try:
         with caller.clock.timeout_at(caller.clock.now() + TOPICS_TIMEOUT):
-            for group in await events.groups():
-                health = worst_level(
-                    level_of(each)
-                    for each in cluster.findings
-                    if (each.kind, each.subject) == ("group", group.name)
-                )
-                add(group.patterns, TopicSubscriber(group.service, group.name, group.lag, health))
-            for topic in topics.values():
-                found = await events.search(topic.name, since=since, limit=32, reverse=True)
-                topic.publishers = sorted({publisher(event.origin) for event in found})
-            return [*topics.values()], ""
+            await flows.add_consumer_groups()
+            await flows.add_publishers()
+            return list(flows.topics.values()), ""
+        problem = "the event store didn't respond in time"
     except MicroosError as error:
         problem = str(error)
-    return [*topics.values()], f"Some publishers or consumer groups are missing: {problem}."
+    explanation = f"Some publishers or consumer groups are missing: {problem}."
+    return list(flows.topics.values()), explanation
+
+
+class _TopicFlows:
+    """Collects the subscribers and the publishers of the topics that a caller may read."""
+
+    def __init__(self, cluster: ClusterView, caller: AdminCaller) -> None:
+        self._cluster = cluster
+        self._access = caller.access
+        self.topics: dict[str, TopicFlow] = {}
+
+    def add_transient_subscribers(self) -> None:
+        for service, instances in self._cluster.services.items():
+            for instance in instances:
+                for subscription in instance.subscriptions:
+                    self._add(subscription.patterns, TopicSubscriber(service, subscription.group))
+
+    async def add_consumer_groups(self) -> None:
+        for group in await self._cluster.node.events.groups():
+            health = worst_level(
+                level_of(finding)
+                for finding in self._cluster.findings
+                if finding.kind == "group" and finding.subject == group.name
+            )
+            self._add(group.patterns, TopicSubscriber(group.service, group.name, group.lag, health))
+
+    async def add_publishers(self) -> None:
+        """Add the origins of the latest events to each topic that has been collected so far."""
+        events = self._cluster.node.events
+        since = self._cluster.now / 1000 - self._cluster.period
+        for topic in self.topics.values():
+            latest = await events.search(topic.name, since=since, limit=32, reverse=True)
+            topic.publishers = sorted({self._publisher_name(event.origin) for event in latest})
+
+    def _add(self, patterns: tuple[str, ...], subscriber: TopicSubscriber) -> None:
+        from microos.event._topic import may_see
+
+        for pattern in patterns:
+            if not may_see(self._access, pattern):
+                continue
+            topic = self.topics.setdefault(pattern, TopicFlow(pattern))
+            if subscriber not in topic.subscribers:
+                topic.subscribers.append(subscriber)
+
+    def _publisher_name(self, origin: str) -> str:
+        """Name a publisher like a caller, so that an application's workers share one box."""
+        from microos.metrics._traffic import application_of
+
+        served = self._cluster.served.get(origin, ())
+        return served[0].service if len(served) == 1 else application_of(origin)
 
 
 @http_operation(
@@ -113,21 +141,32 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
 async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) -> ServiceMap:
     """Return the services and the calls and events between them."""
     cluster = await ClusterView.with_traffic(caller, span)
-    traffic, entries = cluster.traffic, []
-    # Also include non-service callers, and services that received calls but have no instances.
-    ends = [name for edge in traffic.edges for name in (edge.source, edge.to)]
+    edges = cluster.traffic.edges
     topics, topics_error = await _topic_flows(cluster, caller)
+
+    # Also include non-service callers, and services that received calls but have no instances.
+    names = list(cluster.services)
+    for edge in edges:
+        names += [edge.source, edge.to]
     for topic in topics:
-        ends += [*topic.publishers, *(each.service for each in topic.subscribers)]
-    for name in dict.fromkeys([*cluster.services, *ends]):
-        instances = len(cluster.services.get(name, ()))
+        names += topic.publishers
+        names += [subscriber.service for subscriber in topic.subscribers]
+    entries = [_map_entry(cluster, name) for name in dict.fromkeys(names)]
+    return ServiceMap(entries, edges, topics, topics_error)
+
+
+def _map_entry(cluster: ClusterView, name: str) -> ServiceMapEntry:
+    is_service = name in cluster.services or any(edge.to == name for edge in cluster.traffic.edges)
+    if is_service:
+        health = cluster.health(name)
+    else:  # A mere caller never has instances, which `health` would report as an error.
         health = worst_level(map(level_of, cluster.findings_about(name)))
-        if name in cluster.services or any(edge.to == name for edge in traffic.edges):
-            health = cluster.health(name)
-        entries.append(
-            ServiceMapEntry(*rates_of(traffic.of_service(name)), name, health, instances)
-        )
-    return ServiceMap(entries, traffic.edges, topics, topics_error)
+    return ServiceMapEntry(
+        *rates_of(cluster.traffic.of_service(name)),
+        name=name,
+        health=health,
+        instances=len(cluster.services.get(name, ())),
+    )
 
 
 class CallHistory(CallRates):
@@ -138,9 +177,14 @@ class CallHistory(CallRates):
     name: str
 
 
-def _history_of(calls: CallSeries) -> tuple[Any, Any, Any, Any, Any, Any, Any]:
-    """Return the values of the `CallHistory` fields, apart from the name."""
-    return *rates_of(calls), calls.rates(), calls.error_rates(), calls.rejection_rate
+def _history_of(name: str, calls: CallSeries) -> CallHistory:
+    return CallHistory(
+        *rates_of(calls),
+        rate_history=calls.rates(),
+        error_rate_history=calls.error_rates(),
+        rejection_rate=calls.rejection_rate,
+        name=name,
+    )
 
 
 class ServiceTraffic(CallHistory):
@@ -165,22 +209,36 @@ async def list_traffic(
 
 
 def _traffic_of(cluster: ClusterView, name: str) -> ServiceTraffic:
-    instances, calls = cluster.services[name], cluster.traffic.of_service(name)
+    instances = cluster.services[name]
     split = cluster.node.routes.all().get(name, {})
+    down_since = cluster.down_since[name]
+    return project(
+        ServiceTraffic,
+        _history_of(name, cluster.traffic.of_service(name)),
+        health=cluster.health(name),
+        versions=_shares_by_version(instances, split),
+        instances=len(instances),
+        instances_up=sum(instance.state == "alive" for instance in instances),
+        down_since=milliseconds(down_since) if down_since else None,
+    )
+
+
+def _shares_by_version(
+    instances: Iterable[Instance], split: Mapping[str, float]
+) -> dict[str, float]:
+    """Return the fraction of calls that each running version receives under a traffic split."""
     counts = Counter(instance.version for instance in instances)
     # Versions without an explicit traffic share split the remainder in proportion to their instance
     # counts.
-    others = sum(count for version, count in counts.items() if version not in split)
-    rest = 1.0 - sum(share for version, share in split.items() if version in counts)
-    return ServiceTraffic(
-        *_history_of(calls),
-        name=name,
-        health=cluster.health(name),
-        versions={v: split[v] if v in split else rest * counts[v] / others for v in counts},
-        instances=len(instances),
-        instances_up=sum(instance.state == "alive" for instance in instances),
-        down_since=milliseconds(since) if (since := cluster.down_since[name]) else None,
-    )
+    remainder = 1.0 - sum(share for version, share in split.items() if version in counts)
+    unassigned_count = sum(count for version, count in counts.items() if version not in split)
+    shares = {}
+    for version, count in counts.items():
+        if version in split:
+            shares[version] = split[version]
+        else:
+            shares[version] = remainder * count / unassigned_count
+    return shares
 
 
 class InstanceTraffic(CallRates):
@@ -241,55 +299,67 @@ async def describe(
             f"there is no service named {name!r}; `microos services` lists the services",
             reason="unknown_endpoint",
         )
-    traffic, instances, endpoints = cluster.traffic, [], []
-    for each in cluster.services[name]:
-        rates = rates_of(traffic.instances.get((name, each.name), traffic.idle))
-        report = traffic.reports.nodes.get(each.name)
-        running = report.running.get(name, 0) if report else None
-        handled = traffic.handlers.get((name, each.name), traffic.idle).quantile(0.99)
-        instances.append(
-            InstanceTraffic(
-                *rates,
-                each.name,
-                each.address,
-                each.state,
-                each.version,
-                running,
-                each.health,
-                handled,
-            )
-        )
-    for function in node.discovery.endpoints(name):
-        calls = traffic.endpoints.get(f"{name}.{function}", traffic.idle)
-        schema = node.discovery.schema(name, function) or {}
-        about = schema.get("idempotent") is True, str(schema.get("description", ""))
-        endpoints.append(
-            EndpointTraffic(
-                *_history_of(calls),
-                function,
-                *signature_of(schema),
-                *about,
-            )
-        )
+    traffic = cluster.traffic
+    calls = traffic.of_service(name)
+    functions = node.discovery.endpoints(name)
+    instances = [_instance_traffic(traffic, each) for each in cluster.services[name]]
+    endpoints = [_endpoint_traffic(cluster, name, function) for function in functions]
     return project(
         ServiceDetail,
         _traffic_of(cluster, name),
         instances=instances,
         endpoints=endpoints,
-        routes=[
-            CallHistory(*_history_of(calls), route.partition(" ")[2])
-            for route, calls in sorted(traffic.routes.items())
-            if route.startswith(f"{name} ")
-        ],
+        routes=_route_traffic(traffic, name),
         callers=[edge for edge in traffic.edges if edge.to == name],
         dependencies=[edge for edge in traffic.edges if edge.source == name],
         latency={
-            f"p{p}": repeat_points(traffic.of_service(name).quantiles(p / 100)) for p in (50, 99)
+            "p50": repeat_points(calls.quantiles(0.5)),
+            "p99": repeat_points(calls.quantiles(0.99)),
         },
         annotations=annotations_of(cluster),
         checks=await failing_checks(caller, name),
         alerts=[alert_of(each, cluster) for each in cluster.findings_about(name)],
     )
+
+
+def _instance_traffic(traffic: TrafficSummary, instance: Instance) -> InstanceTraffic:
+    key = (instance.service, instance.name)
+    attempts = traffic.instances.get(key, traffic.idle)
+    handlers = traffic.handlers.get(key, traffic.idle)
+    report = traffic.reports.nodes.get(instance.name)
+    return InstanceTraffic(
+        *rates_of(attempts),
+        node=instance.name,
+        address=instance.address,
+        state=instance.state,
+        version=instance.version,
+        in_flight=report.running.get(instance.service, 0) if report else None,
+        health=instance.health,
+        handler_p99_ms=handlers.quantile(0.99),
+    )
+
+
+def _endpoint_traffic(cluster: ClusterView, service: str, function: str) -> EndpointTraffic:
+    calls = cluster.traffic.endpoints.get(f"{service}.{function}", cluster.traffic.idle)
+    schema = cluster.node.discovery.schema(service, function) or {}
+    parameters, result = signature_of(schema)
+    return project(
+        EndpointTraffic,
+        _history_of(function, calls),
+        parameters=parameters,
+        result=result,
+        idempotent=schema.get("idempotent") is True,
+        description=str(schema.get("description", "")),
+    )
+
+
+def _route_traffic(traffic: TrafficSummary, service: str) -> list[CallHistory]:
+    routes = []
+    for key, requests in sorted(traffic.routes.items()):
+        if key.startswith(f"{service} "):
+            _, _, method_and_route = key.partition(" ")
+            routes.append(_history_of(method_and_route, requests))
+    return routes
 
 
 def signature_of(schema: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

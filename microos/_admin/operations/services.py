@@ -138,11 +138,11 @@ async def instances(node: Node, service: ServiceName) -> list[InstanceStatus]:
 
 
 def _show_changes(changes: Any, _: Arguments) -> Output:
-    rows = [
-        (each["after"] or each["before"])
-        | {"time": each["time"], "change": "crashed" if each.get("crashed") else each["kind"]}
-        for each in changes
-    ]
+    rows = []
+    for change in changes:
+        instance = change["after"] or change["before"]
+        kind = "crashed" if change.get("crashed") else change["kind"]
+        rows.append({**instance, "time": change["time"], "change": kind})
     columns = "time change service name version address state health"
     yield TextTable(rows, columns, time=time_cell("time", "%H:%M:%S"))
 
@@ -279,12 +279,13 @@ async def call(
 @operation("routes", scope="microos:route:read", command=None, show=table("service version share"))
 async def routes(node: Node, service: ServiceName = "") -> list[TrafficShare]:
     """List the traffic splits of one service or of all services."""
-    return [
-        TrafficShare(name, version, f"{100 * share:g}%")
-        for name, shares in sorted(node.routes.all().items())
-        for version, share in sorted(shares.items())
-        if service in ("", name.partition("@")[0])
-    ]
+    rows = []
+    for name, shares in sorted(node.routes.all().items()):
+        split_service, _, _ = name.partition("@")
+        if service in ("", split_service):
+            for version, share in sorted(shares.items()):
+                rows.append(TrafficShare(name, version, f"{100 * share:g}%"))
+    return rows
 
 
 @operation("route", scope="microos:route:write", http="PUT /traffic/{service}", command=None)

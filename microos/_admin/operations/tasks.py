@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 
 GROUPS["task"] = """Inspect and manage background tasks and schedules."""
 
-READ, WRITE = "microos:task:read", "microos:task:write"
+READ = "microos:task:read"
+WRITE = "microos:task:write"
 
 TaskId = Annotated[str, Meta(min_length=1, max_length=limits.TASK_ID_LENGTH, pattern=r"^[^\x00]+$")]
 TaskName = Annotated[
@@ -207,7 +208,8 @@ async def _change(node: Node, action: Action, id: str, name: str, timeout: float
     if status.state in STATES_BY_ACTION[action]:
         await features_of(node).task_auditor.record(action, status.name, f"task {id}", timeout)
         is_changed = await getattr(handle, action)(timeout=timeout)
-    if not is_changed and (action, status.state) != ("cancel", "cancelled"):
+    was_already_cancelled = action == "cancel" and status.state == "cancelled"
+    if not is_changed and not was_already_cancelled:
         raise ConflictError(f"cannot {action} task {id!r} in the state {status.state!r}")
     return Acknowledged()
 

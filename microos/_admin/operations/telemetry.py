@@ -151,10 +151,10 @@ async def tail_logs(
         # Each node stamps its own lines, so our time would skip new ones if its clock is behind.
         after |= await newest_times(node.logs, level, caller.timeout / 2)
     while True:
-        new = await logs(
+        page = await logs(
             node, **filters, after=after, limit=limits.LOG_RECENT_MAX, timeout=caller.timeout
         )
-        for line in new.lines:
+        for line in page.lines:
             after[line.node] = line.time
             yield line
         await caller.confirm_start()
@@ -295,20 +295,29 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
     propagated = {row["span"].get("parent") for row in rows if row["span"].get("error")}
     width = max((len(row["span"]["node"]) for row in rows), default=0)
     for row in rows:
-        span, indent = row["span"], "  " * row["depth"]
-        fields = "".join(f" {key}={format_value(v)}" for key, v in span.get("fields", {}).items())
-        times = f"{row['start'] * 1000:>9.1f} {span['duration'] * 1000:>9.1f} ms"
-        title = _span_title(span) + fields
-        if row["status"] in ("retried", "rejected"):
-            title += f" ({row['status']})"
-        yield escape_for_terminal(f"{times}  {span['node']:<{width}}  {indent}{title}")
-        notes = [event[1] for event in span.get("events", ())]
-        if span.get("error") and span["id"] not in propagated:
-            notes.append(span["error"])
-        for note in notes:
-            yield escape_for_terminal(f"{'':>23}{'':<{width}}  {indent}  {note}")
+        yield from _show_span(row, width, show_error=row["span"]["id"] not in propagated)
     yield from _show_tracebacks(rows, trace["cause"])
     yield from missing_notice(trace["missing"])
+
+
+def _show_span(row: Any, node_width: int, *, show_error: bool) -> Output:
+    """Show a span's line of the tree, and below it a line for each event and for its error."""
+    span = row["span"]
+    indent = "  " * row["depth"]
+    times = f"{row['start'] * 1000:>9.1f} {span['duration'] * 1000:>9.1f} ms"
+    title = _span_title(span)
+    for name, value in span.get("fields", {}).items():
+        title += f" {name}={format_value(value)}"
+    if row["status"] in ("retried", "rejected"):
+        title += f" ({row['status']})"
+    yield escape_for_terminal(f"{times}  {span['node']:<{node_width}}  {indent}{title}")
+
+    notes = [text for _, text, *_ in span.get("events", ())]
+    if show_error and span.get("error"):
+        notes.append(span["error"])
+    margin = " " * (23 + node_width)  # Skip the columns for the times and the node.
+    for note in notes:
+        yield escape_for_terminal(f"{margin}  {indent}  {note}")
 
 
 def _span_title(span: Any) -> str:
@@ -320,12 +329,10 @@ def _show_tracebacks(rows: list[Any], cause: str) -> Output:
     """Show each distinct traceback once, with that of the cause last."""
     spans = [{**row["span"], "status": row["status"]} for row in rows]
     # The traceback of an enclosing span on the same node only adds outer frames.
-    raised = {(s.get("parent"), s["node"]) for s in spans if s.get("traceback")}
-    distinct = {
-        span["traceback"]: span
-        for span in spans
-        if span.get("traceback") and (span["id"], span["node"]) not in raised
-    }
+    failed = [span for span in spans if span.get("traceback")]
+    enclosing = {(span.get("parent"), span["node"]) for span in failed}
+    innermost = [span for span in failed if (span["id"], span["node"]) not in enclosing]
+    distinct = {span["traceback"]: span for span in innermost}
     for span in sorted(distinct.values(), key=lambda span: span["id"] == cause):
         note = " (retried)" if span["status"] == "retried" else ""
         yield ""
