@@ -364,6 +364,9 @@ def test_revoking_a_machine_releases_its_locks_immediately() -> None:
                 20.0,
                 "its slots had other owners",
             )
+            for number in others:
+                ring = await cluster.ask(number, "ring")
+                assert {each["node"] for each in ring["members"]} == {cluster[n].id for n in others}
             nursery.cancel_scope.cancel()
 
     run_cluster(scenario, 4, seed=9, first=0, settings=SETTINGS)

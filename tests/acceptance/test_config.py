@@ -59,27 +59,6 @@ def test_config_watch_sees_a_change_on_any_node_within_three_heartbeats() -> Non
     run_cluster(scenario, seed=3)
 
 
-def test_equal_documents_have_the_same_checksum_and_reading_them_again_emits_nothing() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        followers = follow(cluster, "one")
-        await cluster.sleep(0.1)
-        await cluster[0].config.set("one", {"x": 1, "y": {"b": 2, "c": 3}})
-        await cluster[1].config.set("other", {"x": 1, "y": {"b": 2, "c": 3}})
-        for node in cluster.nodes:
-            await node.config.read_latest("one")
-        await cluster.sleep(1.0)
-
-        records = [record for node in cluster.nodes for record in node.config.audit()]
-        assert len(records) == 2 * 3
-        stored = [node.config.get(path) for node in cluster.nodes for path in node.config.paths()]
-        assert stored == [{"x": 1, "y": {"b": 2, "c": 3}}] * (2 * 3)
-        # The initial state and the one real change.
-        assert [len(follower.seen) for follower in followers] == [2] * 3
-
-    run_cluster(scenario, 3, seed=6)
-
-
 IDLE = {
     # Probes and the periodic membership sync.
     "gossip.Ping",

@@ -10,7 +10,6 @@ from microos.settings import Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_untrusted_clients import instances, join_client, thumbnails
-from tests.acceptance.work import links_lost
 from tests.sim.scenario import Cluster, FaultProfile, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -40,13 +39,13 @@ def test_the_shortest_lease_survives(preset: str, dialer: str, seed: int) -> Non
             for member in range(CLIENT):
                 pair = f"n{CLIENT}", f"n{member}"
                 cluster.hub.rejected.add(pair[::-1] if dialer == "client" else pair)
-            lost_before = links_lost(cluster)
+            lost_before = cluster.lost_links()
             term = cluster[0].statistics().raft_term
             for which in ("from client", "to client", "all"):
                 drop(cluster, which, acknowledged=which != "to client")
                 await cluster.sleep(1.6 * ttl)
         assert cluster[0].statistics().raft_term == term
-        assert links_lost(cluster) == lost_before
+        assert cluster.lost_links() == lost_before
 
     run_cluster(scenario, 4, first=3, settings=settings, seed=seed, data_paths=True)
 
@@ -56,14 +55,14 @@ def test_an_untrusted_client_stays_present_and_keeps_following_the_state() -> No
         await form_cluster(cluster, 1, 2)
         await join_client(cluster, CLIENT, "thumbnails")
         await cluster.wait_until(lambda: bool(instances(cluster, 0)), 1.0)
-        lost_before = links_lost(cluster)
+        lost_before = cluster.lost_links()
         for which in ("from client", "to client", "all"):
             drop(cluster, which)
             for _ in range(28):
                 await cluster.sleep(0.25)
                 assert instances(cluster, 0)
             assert cluster.followed(CLIENT) is not None
-        assert links_lost(cluster) == lost_before
+        assert cluster.lost_links() == lost_before
 
     run_cluster(scenario, 4, settings=SETTINGS, services=thumbnails, first=0)
 

@@ -118,22 +118,6 @@ def test_subscription_receives_the_messages_of_its_type_until_it_ends() -> None:
     assert "order IDs must not be negative" in invalid.fields["error"]
 
 
-def test_nodes_without_subscribers_receive_no_messages() -> None:
-    subscribers = Subscribers()
-
-    async def scenario(cluster: Cluster) -> None:
-        await wait_until_subscribed(cluster, 3)
-        packets = cluster.capture()
-        for id in range(100):
-            await cluster[0].publish("order.placed", Order(id))
-        await cluster.sleep(1.0)
-        receivers = {packet.receiver for packet in packets if b"order.placed" in packet.data}
-        assert receivers == {"n1", "n2", "n3"}
-        assert not any(map(running_handlers, cluster.nodes))
-
-    run_cluster(scenario, 5, seed=6, services=subscribers)
-
-
 def test_hung_subscriber_is_cancelled_and_costs_no_other_subscriber_a_message() -> None:
     received: list[int] = []
     service = Service("watcher")

@@ -16,7 +16,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router import Breaker, Policy, Retry, RoundRobin
+from microos.router import Policy, Retry, RoundRobin
 from tests.acceptance.work import (
     AGAIN,
     ONCE,
@@ -199,30 +199,6 @@ async def fail_slowly(id: int) -> None:
     """Fail after a while, so that concurrent calls overlap."""
     await trio.sleep(0.1)
     await fail_unavailable(id)
-
-
-@pytest.mark.slow
-def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
-    work = Work(1, 2, 3, 4)
-    calls, stop = Calls(), trio.Event()
-
-    async def scenario(cluster: Cluster) -> None:
-        await work.wait_until_known(cluster)
-        work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
-        retry, breaker = Retry(attempts=4, budget=1.0), Breaker(consecutive=2)
-        cluster[0].router.apply("*", Policy(retry=retry, breaker=breaker))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(calls.make, cluster, lambda: (0,), rate=RATE, until=stop))
-            await cluster.sleep(10.0)
-            stop.set()
-        assert calls.errors == []
-        last = [run for run in work.runs if run.machine == 4]
-        assert len(last) == len(calls.took) >= 450
-        instances = cluster[0].router.statistics().instances
-        ejected = {each.node for each in instances if each.breakers[AGAIN.name] != "closed"}
-        assert ejected == {cluster[n].id for n in (1, 2, 3)}
-
-    run_cluster(scenario, 5, seed=6, services=work, middleware=[work.middleware])
 
 
 # Calls while instances are joining, leaving or absent.

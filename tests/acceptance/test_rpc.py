@@ -39,7 +39,6 @@ from tests.acceptance.work import (
     fail_unavailable,
     fail_uncertain,
     hang,
-    links_lost,
     names,
     sleep_briefly,
 )
@@ -122,7 +121,7 @@ def test_bodies_of_all_sizes_are_returned_by_nodes_with_different_seeds() -> Non
 
     cluster = run_cluster(scenario, 3, seed=1, first=0, services=mirror)
 
-    assert links_lost(cluster) == 0
+    assert cluster.lost_links() == []
 
 
 @pytest.mark.slow
@@ -149,7 +148,7 @@ def test_oversized_body_is_rejected_without_losing_the_link() -> None:
 
     cluster = run_cluster(scenario, 3, seed=2, services=only_the_third)
 
-    assert links_lost(cluster) == 0
+    assert cluster.lost_links() == []
 
 
 # Deadlines and cancellation.
@@ -472,7 +471,7 @@ def test_handler_exception_reaches_the_caller_with_type_and_log_id(traceback: bo
 
     cluster = run_cluster(scenario, 2, seed=12, settings=settings, services=work)
 
-    assert links_lost(cluster) == 0
+    assert cluster.lost_links() == []
 
 
 @pytest.mark.slow
@@ -539,7 +538,7 @@ def test_unknown_endpoints_and_invalid_arguments_are_rejected() -> None:
 
     cluster = run_cluster(scenario, 2, seed=14, services=work)
 
-    assert links_lost(cluster) == 0
+    assert cluster.lost_links() == []
 
 
 # Restarts and half-open connections.
@@ -605,21 +604,21 @@ def runs_at(work: Work, machine: int) -> int:
 def test_half_open_connection_is_detected(both: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        assert links_lost(cluster) == 0
+        assert cluster.lost_links() == []
         cluster.rules.cut("n1", "n0")
         if both:
             cluster.rules.cut("n0", "n1")
 
-        def has_noticed(number: int) -> bool:
-            return counted(cluster[number], "links.lost") > 0
+        def has_noticed(number: int, peer: int) -> bool:
+            return (number, cluster[peer].id) in cluster.lost_links()
 
         bound = SILENCE_MAX + 0.1
         await cluster.wait_until(
-            lambda: has_noticed(0) and (has_noticed(1) or not both),
+            lambda: has_noticed(0, 1) and (has_noticed(1, 0) or not both),
             bound,
             "the lost link is reported",
         )
-        assert not has_noticed(2)
+        assert [counted(cluster[number], "links.lost") for number in (0, 2)] == [1, 0]
 
     run_cluster(scenario, 3, seed=21)
 

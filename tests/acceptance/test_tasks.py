@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import microos
-from microos import Event, MicroosError, RejectedError, Service, Settings
+from microos import MicroosError, RejectedError, Service, Settings
 from microos.errors import UnauthorizedError, UncertainError
 from microos.settings import ShutdownSettings
 from tests.acceptance.test_admission import SETTINGS, form_cluster
@@ -235,29 +235,6 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
         return [[], [Service("web")]][number] if number < 2 else [mailer(runs, 10.0, attempts=1)]
 
     run_cluster(scenario, 4, first=0, settings=SETTINGS, services=services)
-
-
-def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[0]
-        await node.events.retention(seconds=2, quotas={"reminder": 2500})
-        published: list[Event[bytes]] = []
-
-        async def collect() -> None:
-            async with node.events.topic("reminder", bytes).subscribe() as events:
-                async for event in events:
-                    published.append(event)
-
-        cluster.start_soon(collect)
-        await node.events.topic("reminder").publish_many([bytes(1000)] * 3, delay=1.0)
-        for _ in range(10):
-            await cluster.sleep(1.0)
-            await node.events.topic("noise").publish(0)
-
-        assert len(published) == 3
-
-    run_cluster(scenario, 1)
 
 
 def test_a_full_deduplication_window_does_not_hold_back_tasks(

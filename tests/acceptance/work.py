@@ -137,12 +137,6 @@ def running_handlers(node: microos.Node) -> int:
     return queue.size
 
 
-def links_lost(cluster: Cluster) -> int:
-    """Return how often the machines' latest nodes have lost a link, even if the run has ended."""
-    nodes = [machine.node for machine in cluster.machines if machine.node is not None]
-    return sum(counted(node, "links.lost") for node in nodes)
-
-
 async def fail_unavailable(id: int) -> None:
     """Decline a call. Use it in `Work.declining`, because a handler can't decline."""
     raise UnavailableError(f"nothing done of {id}", reason="taken")

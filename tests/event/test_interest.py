@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AsyncExitStack
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -24,8 +25,10 @@ from microos.event._interest import (
 )
 from microos.event._message_sender import FORWARD_ENDPOINT, RECIPIENTS_MAX, MessageEnvelope
 from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_messages import Order, Subscribers, wait_until_subscribed
 from tests.acceptance.test_subscriptions import WAIT_MAX, check_delivery, unconfirmed
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.acceptance.work import running_handlers
 from tests.log_events import is_logged
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -217,3 +220,27 @@ def test_a_name_that_is_added_again_survives_a_long_backlog_of_removals() -> Non
         known |= {subscription.name for subscription in added}
 
     assert known == {"s0"}
+
+
+def test_nodes_without_subscribers_receive_no_messages() -> None:
+    subscribers = Subscribers()
+
+    async def scenario(cluster: Cluster) -> None:
+        await wait_until_subscribed(cluster, 3)
+        # The publisher's messages to itself would never appear on the network.
+        spies = []
+        for number in (0, 4):
+            handlers = cluster[number]._kernel.calls._inline
+            spy = Mock(wraps=handlers["microos.messages"])
+            handlers["microos.messages"] = spy
+            spies.append(spy)
+        packets = cluster.capture()
+        for id in range(100):
+            await cluster[0].publish("order.placed", Order(id))
+        await cluster.sleep(1.0)
+        assert [spy.call_count for spy in spies] == [0, 0]
+        receivers = {packet.receiver for packet in packets if b"order.placed" in packet.data}
+        assert receivers == {"n1", "n2", "n3"}
+        assert not any(map(running_handlers, cluster.nodes))
+
+    run_cluster(scenario, 5, seed=6, services=subscribers)

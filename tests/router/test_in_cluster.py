@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,12 +12,13 @@ from microos.errors import (
     CircuitOpenError,
     UnavailableError,
 )
-from microos.router import Breaker, Policy
+from microos.router import Breaker, Policy, Retry
 from microos.router._breaker import CircuitStateChanged
-from tests.acceptance.test_router import ROUNDING, fail_slowly
+from tests.acceptance.test_router import RATE, ROUNDING, fail_slowly
 from tests.acceptance.work import (
     AGAIN,
     ONCE,
+    Calls,
     Work,
     fail_unavailable,
 )
@@ -135,3 +137,29 @@ def test_circuit_breaker_opens_at_its_threshold_then_admits_trial_calls_and_clos
         )
 
     run_cluster(scenario, 2, seed=5, services=work, middleware=[work.middleware])
+
+
+@pytest.mark.slow
+def test_healthy_instance_gets_all_calls_when_all_others_fail() -> None:
+    work = Work(1, 2, 3, 4)
+    calls, stop = Calls(), trio.Event()
+
+    async def scenario(cluster: Cluster) -> None:
+        await work.wait_until_known(cluster)
+        work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)
+        retry, breaker = Retry(attempts=4, budget=1.0), Breaker(consecutive=2)
+        cluster[0].router.apply("*", Policy(retry=retry, breaker=breaker))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(calls.make, cluster, lambda: (0,), rate=RATE, until=stop))
+            await cluster.sleep(10.0)
+            stop.set()
+        assert calls.errors == []
+        last = [run for run in work.runs if run.machine == 4]
+        assert len(last) == len(calls.took) >= 450
+        changes = [n.what for n in cluster.notes if isinstance(n.what, CircuitStateChanged)]
+        assert {change.node for change in changes} == {cluster[n].id for n in (1, 2, 3)}
+        instances = cluster[0].router.statistics().instances
+        ejected = {each.node for each in instances if each.breakers[AGAIN.name] != "closed"}
+        assert ejected == {cluster[n].id for n in (1, 2, 3)}
+
+    run_cluster(scenario, 5, seed=6, services=work, middleware=[work.middleware])

@@ -13,6 +13,7 @@ import msgspec
 from microos._base.hashing import label_hash
 from microos._base.types import parse_address, region_of
 from microos._net import wire
+from microos._net.diagnostics import LinkLost
 from microos._net.network import ByteStream
 from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR
 from microos.service._service import Service
@@ -125,6 +126,12 @@ class Cluster(simulated.Cluster):
 
         self.rules.taps["count"] = count
         return frames
+
+    def lost_links(self) -> list[tuple[int, str]]:
+        """Return (machine number, peer's node ID) for every link that has ended, even cleanly."""
+        return [
+            (note.node, note.what.node_id) for note in self.notes if isinstance(note.what, LinkLost)
+        ]
 
     def capture(self) -> list[Captured]:
         """Return a list that receives every packet from now on, in order of arrival."""

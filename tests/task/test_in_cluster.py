@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos import Service
+from microos import Event, Service
 from microos._base.codec import encode
 from microos.errors import UnauthorizedError
 from microos.event._record import EventRecord
@@ -132,3 +132,27 @@ def test_an_untrusted_client_cannot_poll_for_the_tasks_of_another_worker() -> No
 
     services = [[], [Service("web")], [mailer([])]]
     run_cluster(scenario, 3, first=0, settings=SETTINGS, services=services.__getitem__)
+
+
+def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.events.retention(seconds=2, quotas={"reminder": 2500})
+        published: list[Event[bytes]] = []
+
+        async def collect() -> None:
+            async with node.events.topic("reminder", bytes).subscribe() as events:
+                async for event in events:
+                    published.append(event)
+
+        cluster.start_soon(collect)
+        await node.events.topic("reminder").publish_many([bytes(1000)] * 3, delay=1.0)
+        for _ in range(10):
+            await cluster.sleep(1.0)
+            await node.events.topic("noise").publish(0)
+
+        assert len(published) == 3
+        assert len(node.tasks._store.state_machine.tasks) == 0
+
+    run_cluster(scenario, 1)

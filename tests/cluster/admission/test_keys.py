@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
 from microos._cluster.admission import admission
+from microos.config._secrets import FIELD
 from microos.errors import (
     RejectedError,
 )
@@ -32,16 +31,15 @@ def test_secrets_stay_readable_across_key_rotations(monkeypatch: pytest.MonkeyPa
         await config.set("db.password", "hidden", secret=True)
         saved, first = await cluster[0].backup(), cluster[2].auth.cluster.secret()
 
-        def ciphertext() -> object:
-            return cluster[0].config.read("db.password", secrets="encrypted").value
-
-        def differs_from(old: object) -> bool:
-            return ciphertext() != old
+        def is_reencrypted() -> bool:
+            keyring = cluster[0]._kernel.keyring
+            assert keyring is not None
+            sealed = cluster[0].config.read("db.password", secrets="encrypted").value
+            return keyring.is_current(sealed[FIELD])
 
         # The second rotation retires the original secret.
         for _ in range(2):
             before = cluster[2].auth.cluster.secret()
-            is_reencrypted = partial(differs_from, ciphertext())
             await cluster[2].auth.cluster.rotate_keys()
             await cluster.wait_until(is_reencrypted, 10.0, "the value was re-encrypted")
             assert [node.config.get("db.password") for node in cluster.nodes] == ["hidden"] * 3
