@@ -84,6 +84,45 @@ def test_task_order_varies_without_the_seeded_shuffle() -> None:
     assert any(one != seen[0] for one in seen)
 
 
+@pytest.mark.parametrize("cause", ["shared scope", "nested scopes", "equal deadlines"])
+def test_waits_are_aborted_in_an_order_that_ignores_memory_addresses(cause: str) -> None:
+    started: list[int] = []
+    aborted: list[int] = []
+
+    async def wait(number: int) -> None:
+        def abort(_: object) -> trio.lowlevel.Abort:
+            aborted.append(number)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        started.append(number)
+        await trio.lowlevel.wait_task_rescheduled(abort)
+
+    async def wait_in_scope(number: int, scope: trio.CancelScope) -> None:
+        with scope:
+            await wait(number)
+
+    async def main() -> None:
+        deadline = trio.current_time() + (0.5 if cause == "equal deadlines" else 2.0)
+        async with trio.open_nursery() as nursery:
+            for number in range(50):
+                if cause == "shared scope":
+                    nursery.start_soon(wait, number)
+                else:
+                    nursery.start_soon(wait_in_scope, number, trio.CancelScope(deadline=deadline))
+            await trio.sleep(1.0)
+            nursery.cancel_scope.cancel()
+
+    simulate(Simulation(1), main)
+
+    expected = {
+        "shared scope": sorted(started),
+        "nested scopes": started[::-1],
+        "equal deadlines": started,
+    }
+    assert len(aborted) == 50
+    assert aborted == expected[cause]
+
+
 def test_clock_is_queried_only_when_no_task_is_runnable() -> None:
     sim = Simulation(1)
     clock = SimulationClock(sim)
