@@ -6,7 +6,8 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from typing import TypeVar
+from types import SimpleNamespace
+from typing import Any, TypeVar
 
 import pytest
 import trio
@@ -70,6 +71,25 @@ async def test_another_thread_can_cancel_a_stream() -> None:
         return grants
 
     assert await against(user) == [{"name": "x", "token": 1}]
+
+
+async def test_a_thread_that_waits_for_a_response_leaves_the_session_unlocked() -> None:
+    def user(client: Any) -> list[bool]:
+        tls = client._socket
+        plain = tls._plain
+        was_locked = []
+
+        def recv(size_max: int) -> Any:
+            was_locked.append(tls._session_lock.locked())
+            return plain.recv(size_max)
+
+        tls._plain = SimpleNamespace(
+            recv=recv, sendall=plain.sendall, settimeout=plain.settimeout, close=plain.close
+        )
+        client.call("members")
+        return was_locked
+
+    assert set(await against(user)) == {False}
 
 
 @pytest.mark.parametrize(
