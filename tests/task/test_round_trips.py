@@ -12,6 +12,7 @@ import microos
 from microos import LimitError, RejectedError, Service
 from microos.task._assignments import AssignmentFeed, PollAssignments
 from microos.task._commands import FinishAttempt
+from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore
 from microos.testing._sim.network import FaultProfile
 from microos.testing._sim.simulation import MILLISECOND
@@ -158,3 +159,19 @@ def test_a_rejected_outcome_is_retried_and_holds_up_no_other() -> None:
 
     with patch.object(TaskStore, "submit", submit_or_reject):
         run_cluster(scenario, 1, services=lambda _: [mailer([])])
+
+
+def test_an_idle_queue_causes_no_commands() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        handle = await cluster[0].tasks.enqueue(send, 1)
+        await handle.result()
+        await cluster.sleep(1.0)
+
+        with patch.object(TaskStateMachine, "execute", autospec=True, side_effect=execute) as spy:
+            await cluster.sleep(10.0)
+
+        assert not spy.called
+
+    execute = TaskStateMachine.execute
+    run_cluster(scenario, 1, services=lambda _: [mailer([])])
