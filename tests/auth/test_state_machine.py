@@ -432,3 +432,18 @@ def test_codes_and_refresh_tokens_expire_although_log_time_paused() -> None:
     assert isinstance(log.do(still_in_time), LoginGranted)
     too_late = RefreshLogin(after(2 * LOGIN_TTL + 1), "web", "2", secret(11), secret(12))
     assert isinstance(log.do(too_late), CommandRejected)
+
+
+def test_a_refresh_can_be_retried_only_once() -> None:
+    log = Log()
+    for name in ("web", "ann"):
+        log.do(CreateAccount(ABOUT, StoredAccount(name)))
+    log.authorize(1, "web", "ann")
+    log.do(ExchangeCode(ABOUT, secret(1), "web", "https://x", "challenge", "login", secret(9)))
+
+    results = [
+        log.do(RefreshLogin(ABOUT, "web", "login", secret(9), secret(new))) for new in (10, 11, 12)
+    ]
+
+    assert [type(result) for result in results] == [LoginGranted, LoginGranted, CommandRejected]
+    assert not log.state_machine.logins

@@ -91,6 +91,26 @@ class Exported:
     def stop(self) -> None: ...
 
 
+def test_each_span_is_exported_by_only_one_node_and_only_once() -> None:
+    shop, exported = Shop(), Exported()
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for node in cluster.nodes:
+            node.traces._exporters = [exported]  # type: ignore[list-item]
+        with pytest.raises(RemoteError):
+            await cluster[0].call(shop.order, "bob")
+        await trio.sleep(4.0)
+        # Store the trace a second time, as a late span would.
+        cluster[0].traces._schedule(exported.spans[0].trace, [])
+        await trio.sleep(4.0)
+
+        ids = [(span.node, span.id) for span in exported.spans]
+        assert len(ids) == len(set(ids)) > 0
+
+    run_cluster(scenario, 3, seed=61, services=shop)
+
+
 def test_other_traces_are_neither_stored_nor_exported() -> None:
     shop, exported = Shop(), Exported()
     settings = Settings.local(trace={"sample": 0.0})
