@@ -451,6 +451,7 @@ class LinkManager:
                 if error.reason in ("plain", "other_user"):
                     reply = wire.pack_preface(self.label) + link_frame(Bye(error.reason))
             except RemoteProtocolError:
+                flags = 0  # The peer may have failed before it was authenticated.
                 what = describe_foreign(head)
                 self.reports.foreign_connection(source, what)
                 if what == "http":
