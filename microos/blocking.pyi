@@ -16,8 +16,9 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overloa
 
 from microos._base.types import FencingToken, Version
 from microos._cluster.statistics import NodeStatistics
-from microos._security.access import Decision, EnforcementMode, Identity, Rule
+from microos._security.access import Identity
 from microos._security.audit import AuditRecord
+from microos._security.policy import Decision, EnforcementMode, Rule
 from microos._telemetry.metric_registry import MetricFamily
 from microos._values.times import Duration, Instant
 from microos.auth._accounts import Account

@@ -28,7 +28,7 @@ from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos._security.access import _pattern
+from microos._security.policy import _pattern
 from microos._telemetry.log_record import REDACTION_MARGIN, safe_excerpt
 from microos.http import create_app
 from microos.log._formats import EcsFormatter

@@ -84,13 +84,15 @@ def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
         DecryptionError: If the certificate doesn't contain exactly one name, or the name belongs to
             another cluster.
     """
-    if len(names) == 1 and names[0][0] == "URI":
-        match names[0][1].split("/"):
-            case ["spiffe:", "", cluster, "svc", _, "node", node] if node:
-                if cluster == quote(label, safe=""):
-                    return unquote(node)
-            case ["spiffe:", "", cluster, "control"] if cluster == quote(label, safe=""):
-                return CONTROL
+    our_cluster = quote(label, safe="")
+    match names:
+        case [("URI", uri)]:
+            match uri.split("/"):
+                case ["spiffe:", "", cluster, "svc", _, "node", node]:
+                    if cluster == our_cluster and node:  # An empty ID would pass for `CONTROL`.
+                        return unquote(node)
+                case ["spiffe:", "", cluster, "control"] if cluster == our_cluster:
+                    return CONTROL
     raise DecryptionError(
         f"the certificate must identify exactly one node in cluster {label!r} "
         f"(subject alternative names found: {len(names)})",
@@ -100,8 +102,11 @@ def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
 
 def service_of(names: Sequence[tuple[str, str]]) -> str:
     """Return the service name in a certificate that `node_of` accepted, or "" for the CLI."""
-    parts = names[0][1].split("/")
-    return unquote(parts[4]) if parts[3] == "svc" else ""
+    [(_, uri)] = names
+    match uri.split("/"):
+        case ["spiffe:", "", _, "svc", service, *_]:
+            return unquote(service)
+    return ""
 
 
 def encrypt_uri(uri: str, keyring: Keyring, nonce: bytes) -> str:
@@ -116,21 +121,18 @@ def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequenc
     Raises:
         DecryptionError: If a name wasn't encrypted with one of this cluster's keys.
     """
+    decrypted = []
     try:
-        return [
-            (
-                kind,
-                keyring.decrypt_value(
-                    urlsafe_b64decode(name.removeprefix(ENCRYPTED_PREFIX)), _NAME_CONTEXT
-                ).decode(),
-            )
-            for kind, name in names
-        ]
+        for kind, name in names:
+            ciphertext = urlsafe_b64decode(name.removeprefix(ENCRYPTED_PREFIX))
+            plaintext = keyring.decrypt_value(ciphertext, _NAME_CONTEXT)
+            decrypted.append((kind, plaintext.decode()))
     except (DecryptionError, ValueError) as error:
         raise DecryptionError(
             "the certificate's name wasn't encrypted with any of this cluster's keys",
             reason="unauthenticated",
         ) from error
+    return decrypted
 
 
 def ca_certificate(seed: bytes, id: int) -> x509.Certificate:

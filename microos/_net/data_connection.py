@@ -113,7 +113,9 @@ class DataConnection:
         inbound: bool,
         on_closed: Callable[[DataConnection], object],
     ) -> None:
-        self.node_id, self.boot, self.service = hello.node_id, hello.boot, hello.service
+        self.node_id = hello.node_id
+        self.boot = hello.boot
+        self.service = hello.service
         self.address = hello.address
         self.stream = connection.stream
         self.scheduler = scheduler
@@ -133,7 +135,7 @@ class DataConnection:
         self.transport: StreamTransport | None = None
         self._on_frames: Callable[[list[bytes], float], None] = do_nothing
         self._on_store_frames: Callable[[list[bytes], float], None] = do_nothing
-        self.has_calls: Callable[[], bool] = bool
+        self.has_calls: Callable[[], bool] = lambda: False
         self.drained: Callable[[], None] = do_nothing
         self._on_lost: Callable[[], None] = do_nothing
         self._reader = connection.reader
@@ -196,14 +198,19 @@ class DataConnection:
     def _send_control(self, kind: type[LinkKeepalive | LinkAck]) -> None:
         if self.transport is None:
             return
-        self._queued_controls = self._queued_controls + 1 if self.transport.is_backlogged else 0
+        if self.transport.is_backlogged:
+            self._queued_controls += 1
+        else:
+            self._queued_controls = 0
         if self._queued_controls <= CONTROL_FRAMES_MAX:
             data = link_frame(kind(self.replay.report()))
             self.replay.record(data)
             self.transport.write(data)
 
     def data_received(self, data: bytes) -> None:
+        """Parse received bytes, and deliver the frames of each channel as one batch."""
         if self.is_closed:
+            # The node's thread has only set the flag, because it can't close our transport.
             self.close()
             return
         self.reads += 1
@@ -213,11 +220,12 @@ class DataConnection:
             if replay.is_switching:
                 data = replay.skip_replayed(data)
             replay.received += len(data)
-            bodies = []
+
+            rpc_bodies = []
             store_bodies = []
             for channel, body in self._reader.feed(data):
                 if channel is _RPC:
-                    bodies.append(body)
+                    rpc_bodies.append(body)
                 elif channel is _STORE:
                     store_bodies.append(body)
                 else:
@@ -226,8 +234,8 @@ class DataConnection:
                 self._send_control(LinkAck)
             if store_bodies:
                 self._on_store_frames(store_bodies, now)
-            if bodies:
-                self._on_frames(bodies, now)
+            if rpc_bodies:
+                self._on_frames(rpc_bodies, now)
         except RemoteProtocolError:
             self.close()
 
@@ -245,9 +253,12 @@ class DataConnection:
             return
         self.transport.detach()
         data = self.replay.switch(self.stream, peer_received)
-        self.stream, self._backlog_max = stream, limits.LINK_BULK_BYTES + len(data)
+        self.stream = stream
+        # The replay is written all at once, which must not be mistaken for a lack of flow control.
+        self._backlog_max = limits.LINK_BULK_BYTES + len(data)
         self._open_transport()
-        if (transport := self.transport) is not None:
+        transport = self.transport
+        if transport is not None:
             transport.write(data)
             transport.poll()  # The handshake may have left input in the TLS session.
             self.drained()
@@ -262,8 +273,11 @@ class DataConnection:
     def close(self) -> None:
         """Close the connection, failing its calls. Idempotent."""
         self.is_retired = self.is_closed = True
-        transport, self.transport = self.transport, None
-        on_lost, self._on_lost = self._on_lost, do_nothing
+        # Clear both before using them, so that a second or reentrant call doesn't repeat them.
+        transport = self.transport
+        self.transport = None
+        on_lost = self._on_lost
+        self._on_lost = do_nothing
         (transport or self.stream).close()
         self.replay.close()
         self.scheduler.call_in_node(partial(self._on_closed, self))
@@ -292,6 +306,8 @@ class DataConnection:
     def abort(self) -> None:
         self.is_retired = True
         if self.inbound:
+            # Stop serving requests immediately, because the peer may have been revoked. A dialer
+            # still delivers the responses that have already arrived.
             self.is_closed = True
         self.watchdog.stop()
         self.scheduler.call_threadsafe(self.finish)
@@ -349,6 +365,8 @@ class DataConnections:
             connection, hello = await dial_beside_link(links, node_id, address, cleanup)
             await connection.stream.send_all(link_frame(use))
             response = await connection.message()
+            # The link may have closed during the handshake, and nothing would then close this
+            # connection with it.
             if isinstance(response, DataAccepted) and self._may_add(hello):
                 data = self._add(connection, hello, scheduler, use, inbound=False)
                 return data, response.loop_endpoints
@@ -361,7 +379,8 @@ class DataConnections:
         loop_endpoints: tuple[str, ...] = ()
         if self._loop_server is not None and not self._loop_server.scheduler.is_closed:
             loop_endpoints = tuple(self._loop_server.loop_endpoints)[:LOOP_ENDPOINTS_MAX]
-            server = self._loop_server if use.endpoint in loop_endpoints else server
+            if use.endpoint in loop_endpoints:
+                server = self._loop_server
         if server is None or not self._may_add(hello):
             self._links.counters["links.data_refused"] += 1
             return link_frame(Bye("busy"))
@@ -391,6 +410,7 @@ class DataConnections:
         *,
         inbound: bool,
     ) -> DataConnection:
+        """Take over an authenticated connection's stream, and start supervising it."""
         handshake.is_handed_over = True
         connection = DataConnection(
             handshake,
@@ -402,7 +422,8 @@ class DataConnections:
             on_closed=self._remove,
         )
         self._open[connection] = self._clock.now()
-        self._links.counters["links.data_accepted" if inbound else "links.data_dialed"] += 1
+        counter = "links.data_accepted" if inbound else "links.data_dialed"
+        self._links.counters[counter] += 1
         self._schedule_check()
         return connection
 
@@ -450,7 +471,8 @@ class DataConnections:
                 connection.replay.close()
                 self._remove(connection)
             elif connection.is_used or connection.has_calls():
-                connection.is_used, self._open[connection] = False, now
+                connection.is_used = False
+                self._open[connection] = now
             elif now >= used_at + IDLE_AFTER:
                 connection.avoid()
         self._is_check_scheduled = False

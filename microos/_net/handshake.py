@@ -281,7 +281,10 @@ class HandshakeConnection:
         This never reads past the preface, because a TLS session may need the bytes that follow.
         """
         head = b""
-        while len(head) < wire.PREFACE_SIZE and not (len(head) >= 4 and head[:2] != wire.MAGIC):
+        while len(head) < wire.PREFACE_SIZE:
+            # Four bytes are enough for `describe_foreign`, and another protocol may send no more.
+            if len(head) >= 4 and not head.startswith(wire.MAGIC):
+                break
             data = await self.stream.receive_some(wire.PREFACE_SIZE - len(head))
             if not data:
                 break
@@ -297,7 +300,8 @@ class HandshakeConnection:
         """
         tls_stream = await start_tls(self.stream, session, clock, received)
         self.stream = tls_stream
-        self.certified_node, self.certified_service = tls_stream.node_id, tls_stream.service
+        self.certified_node = tls_stream.node_id
+        self.certified_service = tls_stream.service
         self.certified_key = tls_stream.key
 
     async def secure_outbound(
@@ -323,7 +327,8 @@ class HandshakeConnection:
         credential.refresh()
         nonce = credential.nonce()
         await self.stream.send_all(wire.pack_preface(label, wire.FLAG_USER) + nonce)
-        if not await self.read_preface(label) & wire.FLAG_USER:
+        flags = await self.read_preface(label)
+        if not flags & wire.FLAG_USER:
             # A node with a secret responds like this. We can't tell it from an impostor, which
             # must not get to choose the reason.
             return Bye("plain")
@@ -350,7 +355,9 @@ class HandshakeConnection:
         session = (their_nonce, nonce, self.stream.channel_binding())
         preface = wire.pack_preface(label, wire.FLAG_USER)
         await self.stream.send_all(preface + nonce + credential.prove("acceptor", *session))
-        if not credential.verify(await self._receive_exactly(PROOF_SIZE), "dialer", *session):
+        proof = await self._receive_exactly(PROOF_SIZE)
+        # The roles differ, or a stranger could send our own proof back to us.
+        if not credential.verify(proof, "dialer", *session):
             raise DecryptionError("the peer belongs to another user", reason="other_user")
         self.is_own_user = True
 
@@ -390,6 +397,7 @@ class HandshakeConnection:
                     f"expected a link message, got an oversized frame ({size} bytes so far)"
                 )
         channel, body = self._frames.popleft()
+        # Whatever follows the last handshake message counts toward the link's received bytes.
         self.unread -= limits.FRAME_HEADER + len(body)
         if channel is not Channel.LINK:
             raise RemoteProtocolError(

@@ -2,7 +2,7 @@
 
     outbox        ─┐                    ┌─▶ LinkKeepalive: send LinkAck · Bye: close
     LinkKeepalive, ├─▶ stream ──────────┤
-    LinkAck       ─┘                    └─▶ every other frame ─▶ `frame`
+    LinkAck       ─┘                    └─▶ every other frame ─▶ `on_frame`, `on_batch`
 
 A node may have two connections to the same peer. `peer.py` decides which one is the active link,
 and only that connection drains the outbox.
@@ -54,6 +54,7 @@ _SESSION = Channel.SESSION
 _RPC = Channel.RPC
 _STORE = Channel.STORE
 
+OnFrame = Callable[[Channel, bytes], None]
 OnBatch = Callable[[Channel, list[bytes]], None]
 
 
@@ -80,6 +81,7 @@ class PeerLink:
         self.address = hello.address
         self.inbound = use is not None
         self.dialer = hello.boot if self.inbound else links.me().boot
+        """The boot ID of the process that dialed, which decides between duplicate connections."""
         self.outbox: FrameQueue | None = None
         """The queue of frames for the peer, or None if this isn't the active link."""
         self.received_bye = False
@@ -96,6 +98,7 @@ class PeerLink:
         self._quiet_max = 1.5 * links.timeouts.urgent_keepalive
         """Seconds after which the response to a Raft heartbeat is overdue."""
         self._scope = trio.CancelScope()
+        """Cancelling this scope stops the reader, and thereby ends the link."""
         self._reading = self._writing = trio.CancelScope()
         """The scopes of the I/O on the current stream, which are cancelled if it is replaced."""
         self._awake = trio.Event()
@@ -119,108 +122,95 @@ class PeerLink:
     # The reader and writer tasks.
 
     async def read(
-        self,
-        frame: Callable[[Channel, bytes], None],
-        batch: OnBatch,
-        malformed: Callable[[], None],
+        self, *, on_frame: OnFrame, on_batch: OnBatch, on_malformed: Callable[[], None]
     ) -> bool:
         """Deliver incoming frames until the connection closes.
 
         Args:
-            frame: Called with each frame. Raising `RemoteProtocolError` closes the link.
-            batch: Called with consecutive RPC frames or consecutive STORE frames, so that their
+            on_frame: Called with each frame. Raising `RemoteProtocolError` closes the link.
+            on_batch: Called with consecutive RPC frames or consecutive STORE frames, so that their
                 responses can be batched too.
-            malformed: Called once if the peer violates the protocol, before `Bye` is queued.
+            on_malformed: Called once if the peer violates the protocol, before `Bye` is queued.
 
         Returns:
             True if the stream should be closed gracefully, or False if it should be reset.
         """
-        try:
-            with self._scope:
-                await self._read(frame, batch, malformed)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            return False
+        with self._scope:
+            # `switch` may replace `self.stream` at any checkpoint. However the old stream ends
+            # after that, the link goes on with the new one.
+            while True:
+                stream = self.stream
+                try:
+                    with trio.CancelScope() as self._reading:
+                        await self._read_stream(stream, on_frame, on_batch)
+                except RemoteProtocolError:
+                    on_malformed()
+                    self.close("protocol", discard=True)
+                    continue  # Closing with unread input would send a reset in place of `Bye`.
+                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                    if stream is self.stream:
+                        return False
+                if stream is self.stream:
+                    break
         return not self._aborted
 
-    async def _read(
-        self,
-        frame: Callable[[Channel, bytes], None],
-        batch: OnBatch,
-        malformed: Callable[[], None],
-    ) -> None:
-        frames, replay = self.connection.take_frames(), self.replay
+    async def _read_stream(self, stream: ByteStream, on_frame: OnFrame, on_batch: OnBatch) -> None:
+        """Deliver a stream's frames until `Bye` arrives, or the stream ends or is replaced."""
+        replay = self.replay
+        # The first frames may have arrived together with the end of the handshake.
+        frames = self.connection.take_frames()
         while True:
-            stream = self.stream
             try:
-                with trio.CancelScope() as self._reading:
-                    while not self._deliver(frames, frame, batch):
-                        frames = []
-                        data = await stream.receive_some(self.connection.reader.read_size)
-                        if not data or stream is not self.stream:
-                            break
-                        replay.received_at = self._clock.now()
-                        if self._discards_input:
-                            continue
-                        if replay.is_switching:
-                            data = replay.skip_replayed(data)
-                        replay.received += len(data)
-                        if replay.received >= replay.ack_due:
-                            self._send_ack()
-                        frames = self.connection.reader.feed(data)
-            except RemoteProtocolError:
-                frames = []
-                malformed()
-                self.close("protocol", discard=True)
-                continue
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
-                if stream is self.stream:
-                    raise
-            if stream is self.stream:
+                is_bye = self._deliver(frames, on_frame, on_batch)
+            finally:
+                self._links.after_frames()
+            if is_bye:
                 return
+            frames = []
+            data = await stream.receive_some(self.connection.reader.read_size)
+            # Late data from a replaced stream can be ignored, because the peer will replay it.
+            if not data or stream is not self.stream:
+                return
+            replay.received_at = self._clock.now()
+            if self._discards_input:
+                continue
+            if replay.is_switching:
+                data = replay.skip_replayed(data)
+            replay.received += len(data)
+            if replay.received >= replay.ack_due:
+                self._send_ack()
+            frames = self.connection.reader.feed(data)
 
     def _deliver(
-        self,
-        frames: list[tuple[Channel, bytes]],
-        frame: Callable[[Channel, bytes], None],
-        batch: OnBatch,
+        self, frames: list[tuple[Channel, bytes]], on_frame: OnFrame, on_batch: OnBatch
     ) -> bool:
         """Deliver frames in order, and return whether `Bye` was among them."""
-        try:
-            return self._deliver_each(frames, frame, batch)
-        finally:
-            self._links.after_frames()
-
-    def _deliver_each(
-        self,
-        frames: list[tuple[Channel, bytes]],
-        frame: Callable[[Channel, bytes], None],
-        batch: OnBatch,
-    ) -> bool:
-        bodies: list[bytes] = []
-        batched = _RPC
+        batch: list[bytes] = []
+        batch_channel = _RPC
         for channel, body in frames:
-            if bodies and channel is not batched:
-                self._deliver_batch(batched, bodies, batch)
-                bodies = []
+            # A batch ends where the channel changes, so that no frame overtakes another.
+            if batch and channel is not batch_channel:
+                self._deliver_batch(batch_channel, batch, on_batch)
+                batch = []
             if channel is _RPC or channel is _STORE:
-                batched = channel
-                bodies.append(body)
+                batch_channel = channel
+                batch.append(body)
                 continue
             if self._discards_input:  # The previous frame closed this link.
                 return False
             self.frames_in += 1
             if channel is not Channel.LINK:
-                frame(channel, body)
+                on_frame(channel, body)
             elif self._receive(body):
                 return True
-        if bodies:
-            self._deliver_batch(batched, bodies, batch)
+        if batch:
+            self._deliver_batch(batch_channel, batch, on_batch)
         return False
 
-    def _deliver_batch(self, channel: Channel, bodies: list[bytes], batch: OnBatch) -> None:
+    def _deliver_batch(self, channel: Channel, bodies: list[bytes], on_batch: OnBatch) -> None:
         if not self._discards_input:
             self.frames_in += len(bodies)
-            batch(channel, bodies)
+            on_batch(channel, bodies)
 
     def _receive(self, body: bytes) -> bool:
         """Process a link message, and return whether it was `Bye`."""
@@ -251,6 +241,7 @@ class PeerLink:
                 trio.CancelScope() as self._writing,
             ):
                 await self._write(stream)
+            # If the stream broke, wait until it is replaced or the reader ends the link.
             while stream is self.stream and not self.ended:
                 self._awake = trio.Event()
                 await self._awake.wait()
@@ -259,7 +250,7 @@ class PeerLink:
         while not self.ended and stream is self.stream:
             data = b"" if self.sent_bye else b"".join(self._gather())
             if data:
-                self.replay.record(data)
+                self.replay.record(data)  # Whatever is in `_unsent` needs no recording.
             elif not (self._unsent or self._must_flush):
                 self._awake = trio.Event()
                 self._idle = True
@@ -269,17 +260,22 @@ class PeerLink:
                     self._idle = False
                 continue
             data = self._unsent + data
-            self._unsent, self._must_flush = b"", False
+            self._unsent = b""
+            self._must_flush = False
             await stream.send_all(data)
 
     def _gather(self) -> list[bytes]:
         """Return the data for the next write: link messages, then the outbox, then `Bye`."""
         outbox = self.outbox
         if outbox is not None and outbox.on_drained is not None and not outbox.bulk_bytes:
-            refill, outbox.on_drained = outbox.on_drained, None
+            # Clear the callback first, because it may queue more frames and register itself again.
+            refill = outbox.on_drained
+            outbox.on_drained = None
             refill()
-        control, self._control = self._control, None
-        frames = [] if control is None else [link_frame(control(self.replay.report()))]
+        frames = []
+        if self._control is not None:
+            frames.append(link_frame(self._control(self.replay.report())))
+            self._control = None
         if self.outbox:
             self.watchdog.has_written = True
             frames += self.outbox.take(WRITE_MAX)
@@ -297,27 +293,35 @@ class PeerLink:
             channel: The channel of the frames. Leases and elections can't wait for the routine
                 keepalive, so their frames may be accompanied by an urgent one.
         """
-        if channel is _SESSION or (
+        is_raft_overdue = (
             channel is _RAFT and self._clock.now() > self.replay.received_at + self._quiet_max
-        ):
+        )
+        if channel is _SESSION or is_raft_overdue:
             self.watchdog.check_alive(urgent=True)
+
+        # Only the writer task invokes `on_drained`, so it can't be bypassed while one is pending.
         has_waiter = self.outbox is not None and self.outbox.on_drained is not None
-        if self._idle and self.stream.can_send_nowait and not (self._awake.is_set() or has_waiter):
+        is_writer_asleep = self._idle and not self._awake.is_set()
+        if is_writer_asleep and self.stream.can_send_nowait and not has_waiter:
             self._write_inline()
             if not (self._unsent or self._must_flush or self.outbox):
-                return
+                return  # Nothing is left for the writer.
         self._awake.set()
 
     def _write_inline(self) -> None:
+        """Write from the outbox without blocking, unless the writer has anything else to send."""
         if self.outbox is None or self._unsent or self._control or self._bye_reason or self.ended:
             return
-        data = self._unsent = b"".join(self.outbox.take(WRITE_MAX))
+        data = b"".join(self.outbox.take(WRITE_MAX))
+        self._unsent = data  # The frames have left the outbox, so keep them in case sending raises.
         self.replay.record(data)
         self.watchdog.has_written = True
-        self._unsent = data[self.stream.send_nowait(data) :]
+        sent = self.stream.send_nowait(data)
+        self._unsent = data[sent:]
         self._must_flush = not self.stream.can_send_nowait
 
     def _send_ack(self) -> None:
+        # A pending keepalive stays, because it acknowledges our input too.
         self._control = self._control or LinkAck
         self._awake.set()
 
@@ -359,12 +363,14 @@ class PeerLink:
 
     def abort_unless_responsive(self) -> None:
         """Reset this link unless it responds soon, because the peer may consider it closed."""
-        asked_at, received = self._clock.now(), self.replay.received
+        asked_at = self._clock.now()
+        received = self.replay.received
 
         def check() -> None:
             if self.ended or self.replay.received > received:
                 return
             if self._clock.now() > asked_at + SUSPECT_KEEPALIVE_WAIT + LATE_TIMER:
+                # Our own process was paused, so the response may be waiting unread. Ask again.
                 self.abort_unless_responsive()
             else:
                 self.abort()
@@ -382,7 +388,9 @@ class PeerLink:
         if self.ended:
             stream.abort()
             return
-        self._unsent, self._must_flush = self.replay.switch(self.stream, peer_received), False
+        # The old `_unsent` isn't lost, because the replay buffer has recorded it.
+        self._unsent = self.replay.switch(self.stream, peer_received)
+        self._must_flush = False
         self.stream = self.connection.stream = stream
         self._reading.cancel()
         self._writing.cancel()

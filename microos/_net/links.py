@@ -24,6 +24,7 @@ import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
@@ -96,6 +97,9 @@ ACCEPT_BACKOFF = 0.1
 """Seconds to wait after a failed accept."""
 
 AdmissionHandler = Callable[[HandshakeConnection], Awaitable[LinkMessage]]
+
+AfterHandshake = Callable[[], Awaitable[None]] | None
+"""What remains to be done with an inbound connection, outside of the handshake's timeout."""
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -220,15 +224,15 @@ class LinkManager:
 
         This is equivalent to calling `send` repeatedly, but looks up the node only once.
         """
-        taken = 0
+        queued = 0
         peer = self._peers.get(node_id)
         try:
             if peer is None or peer.is_idle:
                 peer = self._start_dial(node_id)
             if peer is not None:
                 frames = wire.pack_frames(channel, bodies)
-                taken = peer.outbox.put(frames, urgent=urgent, bulk=bulk)
-                if taken and peer.link is not None:
+                queued = peer.outbox.put(frames, urgent=urgent, bulk=bulk)
+                if queued and peer.link is not None:
                     peer.link.wake(channel)
         except Exception as error:
             # Never let the exception propagate, because the caller may be the Raft driver or an
@@ -236,9 +240,9 @@ class LinkManager:
             self._report_error(error)
             if peer is not None and peer.link is not None:
                 peer.link.abort()
-        if taken < len(bodies):
-            self.counters["links.drops"] += len(bodies) - taken
-        return taken
+        if queued < len(bodies):
+            self.counters["links.drops"] += len(bodies) - queued
+        return queued
 
     def is_backlogged(self, node_id: NodeId, on_drained: Callable[[], None]) -> bool:
         """Return whether bulk frames are queued for a node.
@@ -272,16 +276,19 @@ class LinkManager:
             timeout: Timeout for the whole operation, in seconds.
             stream: A tunnel to use instead of a TCP connection.
         """
-        result = DialResult("timeout")
-        if self._nursery is None or self._leaving or self._is_full():
+        if not self._may_open_connection():
             return DialResult("failed")
+        result = DialResult("timeout")  # This stands if the deadline interrupts `_connect`.
         self._dialing += 1
         try:
             with self.clock.timeout_at(self.clock.now() + timeout):
                 result = await self._connect(address, node_id, stream)
         finally:
             self._dialing -= 1
-        self.counters["links.dialed" if result.outcome == "ok" else "links.dials_failed"] += 1
+        if result.outcome == "ok":
+            self.counters["links.dialed"] += 1
+        else:
+            self.counters["links.dials_failed"] += 1
         return result
 
     def close(self, node_id: NodeId, reason: str) -> None:
@@ -290,6 +297,8 @@ class LinkManager:
         Args:
             reason: A short identifier consisting of lowercase letters and underscores.
         """
+        # This comes before the check for a link, because data connections linger for a while after
+        # their link has closed cleanly.
         self.data.link_lost(node_id, linger=False)
         peer = self._peers.get(node_id)
         if peer is None or peer.link is None:
@@ -301,7 +310,8 @@ class LinkManager:
 
     def check_alive(self, node_id: NodeId) -> None:
         """Check whether the link to a node has been dropped, because a message is overdue."""
-        if (peer := self._peers.get(node_id)) is not None and peer.link is not None:
+        peer = self._peers.get(node_id)
+        if peer is not None and peer.link is not None:
             peer.link.watchdog.check_alive(urgent=True)
 
     def reset_backoff(self, node_id: NodeId) -> None:
@@ -383,15 +393,17 @@ class LinkManager:
 
     def adopt(self, stream: ByteStream) -> None:
         """Serve an inbound connection, unless there are too many."""
-        if self._nursery is None or self._leaving or self._is_full():
+        if not self._may_open_connection():
             self.counters["links.refused"] += 1
             stream.abort()
             return
+        assert self._nursery is not None
         self.counters["links.accepted"] += 1
         if len(self._handshakes) >= limits.HANDSHAKES_MAX:
             self._drop_handshake()
         connection = HandshakeConnection(stream)
-        self._open[connection] = self._handshakes[connection] = None
+        self._open[connection] = None
+        self._handshakes[connection] = None
         self._nursery.start_soon(self._handle_accepted, connection)
 
     def _drop_handshake(self) -> None:
@@ -399,7 +411,8 @@ class LinkManager:
         sources = Counter(connection.stream.peer.host for connection in self._handshakes)
         [(busiest, _)] = sources.most_common(1)
         self.counters["links.crowded"] += 1
-        self._drop(next(c for c in self._handshakes if c.stream.peer.host == busiest))
+        oldest = next(each for each in self._handshakes if each.stream.peer.host == busiest)
+        self._drop(oldest)
 
     async def _handle_accepted(self, connection: HandshakeConnection) -> None:
         """Serve an inbound connection, isolating its errors from all other connections."""
@@ -413,61 +426,72 @@ class LinkManager:
             self._drop(connection)
 
     async def _serve_accepted(self, connection: HandshakeConnection) -> None:
-        """Perform the handshake, then serve the connection as a link or a control connection."""
-        flags, link, rejected = 0, None, False
-        reply, wait = b"", CLOSE_WAIT
-        source = connection.stream.peer
+        """Perform the handshake, then serve the connection as whatever it has turned out to be."""
         timeout = HANDSHAKE_TIMEOUT * self.timeouts.latency_factor
         with self.clock.timeout_at(self.clock.now() + timeout) as scope:
-            head = await connection.first_bytes()
-            if not head:
-                # The peer sent no data: either it abandoned the connection attempt, or this is a
-                # load balancer's TCP health check.
-                self.counters["links.silent"] += 1
-                return
-            try:
-                if self.tls_factory is not None and head.startswith(wire.TLS):
-                    await connection.start_tls(self.tls_factory.accept(), self.clock, head)
-                    head = await connection.first_bytes()
-                flags = unpack_first_bytes(head, self.label)
-                if flags & wire.FLAG_USER and self.user_credential is not None:
-                    await connection.challenge_dialer(self.user_credential, self.label)
-                    flags = await connection.read_preface(self.label)
-                if flags & wire.FLAG_ADMISSION and self._on_admission is not None:
-                    response = await self._on_admission(connection)
-                    if isinstance(response, Bye):
-                        self.reports.reject(source, response.reason)
-                    reply = link_frame(response)
-                else:
-                    self._require_authentication(connection, flags)
-                if not (reply or flags & (wire.FLAG_CONTROL | wire.FLAG_REACHABILITY)):
-                    link, reply = await self._respond_to_hello(connection)
-            except WrongClusterError:
-                self.reports.foreign_connection(source, "wrong_cluster")
-                reply = wire.pack_preface(self.label) + link_frame(Bye("cluster"))
-            except DecryptionError as error:
-                self.reports.foreign_connection(source, error.reason)
-                rejected = True  # On a TLS connection, an alert has already been sent.
-                if error.reason in ("plain", "other_user"):
-                    reply = wire.pack_preface(self.label) + link_frame(Bye(error.reason))
-            except RemoteProtocolError:
-                flags = 0  # The peer may have failed before it was authenticated.
-                what = describe_foreign(head)
-                self.reports.foreign_connection(source, what)
-                if what == "http":
-                    reply, wait = wire.HTTP_RESPONSE, HTTP_TIMEOUT
+            after_handshake = await self._accept_handshake(connection)
         if scope.cancelled_caught:
-            self.reports.foreign_connection(source, "silent")
-        elif link is not None:
+            self.reports.foreign_connection(connection.stream.peer, "silent")
+        elif after_handshake is not None:
+            await after_handshake()
+
+    async def _accept_handshake(self, connection: HandshakeConnection) -> AfterHandshake:
+        """Perform the acceptor's side of the handshake, and report a peer that fails it."""
+        source = connection.stream.peer
+        head = await connection.first_bytes()
+        if not head:
+            # The peer sent no data: either it abandoned the connection attempt, or this is a load
+            # balancer's TCP health check.
+            self.counters["links.silent"] += 1
+            return None
+        try:
+            if self.tls_factory is not None and head.startswith(wire.TLS):
+                await connection.start_tls(self.tls_factory.accept(), self.clock, head)
+                head = await connection.first_bytes()
+            flags = unpack_first_bytes(head, self.label)
+            return await self._respond_to_preface(connection, flags)
+        except WrongClusterError:
+            self.reports.foreign_connection(source, "wrong_cluster")
+            return self._rejecting(connection, "cluster")
+        except DecryptionError as error:
+            self.reports.foreign_connection(source, error.reason)
+            if error.reason in ("plain", "other_user"):
+                return self._rejecting(connection, error.reason)
+            # The TLS handshake failed. Close gracefully, so that the peer can read our alert.
+            return self._closing(connection, b"")
+        except RemoteProtocolError:
+            what = describe_foreign(head)
+            self.reports.foreign_connection(source, what)
+            if what == "http":
+                return self._closing(connection, wire.HTTP_RESPONSE, HTTP_TIMEOUT)
+            return None
+
+    async def _respond_to_preface(
+        self, connection: HandshakeConnection, flags: int
+    ) -> AfterHandshake:
+        """Continue the kind of handshake that the flags in the dialer's preface ask for."""
+        if flags & wire.FLAG_USER and self.user_credential is not None:
+            await connection.challenge_dialer(self.user_credential, self.label)
+            # After the proofs, the stream starts over with the preface that says what it is for.
+            flags = await connection.read_preface(self.label)
+
+        # Only an admission request is exempt from authentication, because its handler checks the
+        # join token. The other flags are therefore ignored, however the request ends.
+        if flags & wire.FLAG_ADMISSION and self._on_admission is not None:
+            response = await self._on_admission(connection)
+            if isinstance(response, Bye):
+                self.reports.reject(connection.stream.peer, response.reason)
+            return self._closing(connection, link_frame(response))
+
+        self._require_authentication(connection, flags)
+        if flags & wire.FLAG_CONTROL:
             self._handshakes.pop(connection, None)
-            await self._serve(link)
-        elif reply or rejected:
-            await self._send_and_close(connection, reply, wait)
-        elif flags & wire.FLAG_CONTROL:
-            self._handshakes.pop(connection, None)
-            await self._control(connection.stream)
-        elif flags & wire.FLAG_REACHABILITY and self._on_reachability_test is not None:
-            await self._on_reachability_test(connection)
+            return partial(self._control, connection.stream)
+        if flags & wire.FLAG_REACHABILITY:
+            if self._on_reachability_test is None:
+                return None
+            return partial(self._on_reachability_test, connection)
+        return await self._respond_to_hello(connection)
 
     def _require_authentication(self, connection: HandshakeConnection, flags: int) -> None:
         """Reject a peer that has proved nothing, except for commands on the Unix socket.
@@ -488,41 +512,63 @@ class LinkManager:
             # The CLI has no registered key, and its certificate proves nothing.
             raise DecryptionError("commands are accepted only on the Unix socket", reason="plain")
 
-    async def _respond_to_hello(
-        self, connection: HandshakeConnection
-    ) -> tuple[PeerLink | None, bytes]:
-        """Respond to a dialer's `Hello`.
-
-        Returns:
-            (link, b"") if the connection becomes a link. Otherwise, (None, data), where `data`
-            should be sent before closing the connection.
-        """
-        preface = wire.pack_preface(self.label)
+    async def _respond_to_hello(self, connection: HandshakeConnection) -> AfterHandshake:
+        """Exchange `Hello` messages with a dialer, and let it say what the connection is for."""
         hello = await connection.message()
         if not isinstance(hello, Hello):
             raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
         rejection = self.rejection_reason(hello, connection)
         if rejection:
             self.reports.reject(connection.stream.peer, rejection)
-        if rejection and rejection not in MUTUAL_REJECTIONS:
-            return None, preface + link_frame(Bye(rejection))
+            if rejection not in MUTUAL_REJECTIONS:
+                return self._rejecting(connection, rejection)
+
+        # Look this up before sending our `Hello`. A link that is confirmed any later may be a
+        # simultaneous dial rather than one that the dialer has lost (see `Peer.add_link`).
         peer = self._peers.get(hello.node_id)
         confirmed = None if peer is None else peer.confirmed_link
-        await connection.stream.send_all(preface + link_frame(self.me()))
-        response = await connection.message()
-        if isinstance(response, Bye):
-            return None, b""  # The dialer was only testing the address.
-        # The dialer can delay its response until after it has been revoked.
+        await connection.stream.send_all(wire.pack_preface(self.label) + link_frame(self.me()))
+
+        request = await connection.message()
+        if isinstance(request, Bye):
+            return None  # The dialer was only testing the address.
+        # Ask again, because the dialer can delay its request until after it has been revoked.
         rejection = rejection or self.admit(hello, connection.certified_key)
-        if isinstance(response, UseData) and not (rejection or self._leaving):
-            return None, await self.data.accept(connection, hello, response)
-        if isinstance(response, ResumeRequest) and not rejection:
-            return None, await self.watchdogs.accept(connection, hello, response)
-        if not isinstance(response, UseLink | UseData | ResumeRequest):
-            raise RemoteProtocolError(f"expected UseLink or Bye, got {type(response).__name__}")
-        if rejection or self._leaving or not isinstance(response, UseLink):
-            return None, link_frame(Bye(rejection or "leave"))
-        return self._link(connection, hello, response, confirmed), b""
+        if not isinstance(request, UseLink | UseData | ResumeRequest):
+            raise RemoteProtocolError(f"expected UseLink or Bye, got {type(request).__name__}")
+        if rejection:
+            return self._closing(connection, link_frame(Bye(rejection)))
+        return await self._respond_to_request(connection, hello, request, confirmed)
+
+    async def _respond_to_request(
+        self,
+        connection: HandshakeConnection,
+        hello: Hello,
+        request: UseLink | UseData | ResumeRequest,
+        confirmed: PeerLink | None,
+    ) -> AfterHandshake:
+        """Turn an admitted peer's connection into a replacement, a data connection or a link."""
+        if isinstance(request, ResumeRequest):
+            # A leaving node still accepts these, because its links have yet to be flushed.
+            final_reply = await self.watchdogs.accept(connection, hello, request)
+        elif self._leaving:
+            final_reply = link_frame(Bye("leave"))
+        elif isinstance(request, UseData):
+            final_reply = await self.data.accept(connection, hello, request)
+        else:
+            link = self._link(connection, hello, request, confirmed)
+            self._handshakes.pop(connection, None)
+            return partial(self._serve, link)
+        return self._closing(connection, final_reply) if final_reply else None
+
+    def _rejecting(self, connection: HandshakeConnection, reason: str) -> AfterHandshake:
+        """Return the step that sends `Bye` to a dialer that is waiting for our `Hello`."""
+        return self._closing(connection, wire.pack_preface(self.label) + link_frame(Bye(reason)))
+
+    def _closing(
+        self, connection: HandshakeConnection, reply: bytes, wait: float = CLOSE_WAIT
+    ) -> AfterHandshake:
+        return partial(self._send_and_close, connection, reply, wait)
 
     async def _control(self, stream: ByteStream) -> None:
         if self._on_control is None:
@@ -547,16 +593,22 @@ class LinkManager:
         return peer
 
     async def _dial_for(self, peer: Peer, address: Address) -> None:
-        result = await self.dial_leaf(address, peer.node_id) if self.dial_leaf else None
-        result = result or await self.dial(address, peer.node_id, self.watchdogs.dial_timeout)
+        """Dial a node on behalf of `send`, and drop its queued frames if no link results."""
+        result = None
+        if self.dial_leaf is not None:
+            result = await self.dial_leaf(address, peer.node_id)
+        if result is None:
+            result = await self.dial(address, peer.node_id, self.watchdogs.dial_timeout)
         peer.is_dialing = False
         if peer.link is not None:
+            return  # Even if our dial failed, the peer may have dialed us in the meantime.
+        if result.outcome == "ok":
+            self._drop_outbox(peer)
             return
-        if result.outcome != "ok":
-            peer.dial_failed(address, self.clock.now(), self.random)
+        # Start the backoff first, or `_drop_outbox` would forget the peer.
+        peer.dial_failed(address, self.clock.now(), self.random)
         self._drop_outbox(peer)
-        if result.outcome != "ok":
-            self.on_diagnostic(DialFailed(peer.node_id, address, result.outcome))
+        self.on_diagnostic(DialFailed(peer.node_id, address, result.outcome))
 
     async def _connect(
         self, address: Address, node_id: NodeId | None, stream: ByteStream | None
@@ -570,8 +622,14 @@ class LinkManager:
             return DialResult("reset")
         except OSError:
             return DialResult("failed")
+        return await self._dial_handshake(connection, address, node_id)
+
+    async def _dial_handshake(
+        self, connection: HandshakeConnection, address: Address, node_id: NodeId | None
+    ) -> DialResult:
+        """Perform the dialer's side of the handshake, and turn every failure into a result."""
         self._open[connection] = None
-        is_kept = False
+        is_kept = False  # Whether another task has taken over the connection, to serve or close it.
         try:
             await connection.secure_outbound(self.tls_factory, self.clock, self.is_registered)
             response = await exchange_hellos(
@@ -613,18 +671,21 @@ class LinkManager:
         self, connection: HandshakeConnection, hello: Hello, node_id: NodeId | None
     ) -> DialResult:
         """Promote an outbound connection to the link, or close it with `Bye`."""
-        outcome, bye_reason = "ok", ""
         rejection = self.rejection_reason(hello, connection)
         if not rejection and node_id is not None and hello.node_id != node_id:
             rejection = "other"
-        peer = self._peers.get(hello.node_id)
+
         if rejection:
-            outcome, bye_reason = f"rejected:{rejection}", rejection
+            bye_reason = rejection
         elif self._leaving or self._nursery is None:
             bye_reason = "leave"
-        elif peer is not None and peer.link is not None and peer.link.boot == hello.boot:
-            peer.link.watchdog.check_alive(urgent=True)
+        elif self.is_linked(hello.node_id, hello.boot):
+            # Whoever dials a linked node may have reason to doubt the link, so check it.
+            self.check_alive(hello.node_id)
             bye_reason = "duplicate"
+        else:
+            bye_reason = ""
+
         if self._nursery is None:
             pass  # `run` has exited, so the caller drops the connection.
         elif bye_reason:
@@ -632,6 +693,7 @@ class LinkManager:
             self._nursery.start_soon(self._close_outbound, connection, reply)
         else:
             self._nursery.start_soon(self._serve, self._link(connection, hello))
+        outcome = f"rejected:{rejection}" if rejection else "ok"
         return DialResult(outcome, hello.node_id, hello.boot)
 
     async def _close_outbound(self, connection: HandshakeConnection, reply: bytes) -> None:
@@ -650,13 +712,11 @@ class LinkManager:
         if hello.label != me.label:
             self.reports.foreign_connection(connection.stream.peer, "wrong_cluster")
             rejection = "cluster"
-        elif connection.certified_node is not None and (
-            connection.certified_node != hello.node_id
-            or not (self.is_registered or hello.service in ("", connection.certified_service))
-        ):
+        elif not self._matches_certificate(hello, connection):
             self.reports.foreign_connection(connection.stream.peer, "unauthenticated")
             rejection = "identity"
         elif hello.node_id == me.node_id:
+            # Ask `admit` first, or a stranger could make this node exit by claiming its ID.
             rejection = self.admit(hello, connection.certified_key) or "self"
             if rejection == "self" and hello.boot != me.boot:
                 # The peer's uptime was sampled before ours, so at most one of the two processes
@@ -669,6 +729,16 @@ class LinkManager:
         if rejection:
             self.counters["links.rejected"] += 1
         return rejection
+
+    def _matches_certificate(self, hello: Hello, connection: HandshakeConnection) -> bool:
+        """Return whether a peer claims nothing that contradicts its certificate, if it has one."""
+        if connection.certified_node is None:
+            return True
+        if connection.certified_node != hello.node_id:
+            return False
+        if self.is_registered is not None:
+            return True  # Anyone can sign a certificate, so the service in it means nothing.
+        return hello.service in ("", connection.certified_service)
 
     async def _send_and_close(
         self, connection: HandshakeConnection, reply: bytes, wait: float
@@ -690,12 +760,13 @@ class LinkManager:
         self._live[link] = None
         peer = self._peer(hello.node_id)
         is_first = peer.link is None
-        ended = peer.add_link(link, confirmed)
-        if ended is not None:
+        lost = peer.add_link(link, confirmed)
+        if lost is not None:
             self.counters["links.lost"] += 1
-            self.data.link_lost(ended.node_id, linger=False)
-            self.on_diagnostic(LinkLost(ended.node_id, ended.boot, clean=False))
-        if is_first or ended is not None:
+            self.data.link_lost(lost.node_id, linger=False)
+            self.on_diagnostic(LinkLost(lost.node_id, lost.boot, clean=False))
+        # Otherwise, both ends dialed at once, and the layers above already know of a link.
+        if is_first or lost is not None:
             self.on_diagnostic(
                 LinkUp(link.node_id, link.boot, link.address, link.inbound, hello.service)
             )
@@ -708,9 +779,9 @@ class LinkManager:
         graceful = False
         try:
             graceful = await link.read(
-                lambda channel, body: self._frame(link, channel, body),
-                lambda channel, bodies: self._batch(link, channel, bodies),
-                lambda: self._malformed(link),
+                on_frame=lambda channel, body: self._frame(link, channel, body),
+                on_batch=lambda channel, bodies: self._batch(link, channel, bodies),
+                on_malformed=lambda: self._malformed(link),
             )
         except Exception as error:
             self._report_error(error)
@@ -767,22 +838,29 @@ class LinkManager:
             # The peer closed the connection without sending any frames, so back off as if it had
             # refused the connection.
             peer.dial_failed(link.address, self.clock.now(), self.random)
-        self.counters["links.lost"] += not link.is_clean
+        self.counters["links.lost"] += 0 if link.is_clean else 1
         self._drop_outbox(peer)
         self.data.link_lost(link.node_id, linger=link.is_clean)
         self.on_diagnostic(LinkLost(link.node_id, link.boot, link.is_clean))
 
     def _peer(self, node_id: NodeId) -> Peer:
+        """Return a node's entry in the table of peers, creating it if necessary."""
         peer = self._peers.get(node_id)
         if peer is None:
-            now, is_full = self.clock.now(), len(self._peers) >= 2 * limits.LINKS_MAX
-            self._peers = {
-                n: p
-                for n, p in self._peers.items()
-                if not (p.is_idle if is_full else p.is_obsolete(now))
-            }
+            self._prune_peers()
             peer = self._peers[node_id] = Peer(node_id)
         return peer
+
+    def _prune_peers(self) -> None:
+        """Forget expired backoffs or, if the table has grown too large, all backoffs."""
+        now = self.clock.now()
+        is_crowded = len(self._peers) >= 2 * limits.LINKS_MAX
+        retained = {}
+        for node_id, peer in self._peers.items():
+            is_expendable = peer.is_idle if is_crowded else peer.is_obsolete(now)
+            if not is_expendable:
+                retained[node_id] = peer
+        self._peers = retained
 
     def _drop_outbox(self, peer: Peer) -> None:
         """Drop a disconnected peer's queued frames, and remove the peer unless it's in backoff."""
@@ -799,8 +877,10 @@ class LinkManager:
         self._handshakes.pop(connection, None)
         connection.abort()
 
-    def _is_full(self) -> bool:
-        return len(self._open) + self._dialing >= limits.LINKS_MAX
+    def _may_open_connection(self) -> bool:
+        if self._nursery is None or self._leaving:
+            return False
+        return len(self._open) + self._dialing < limits.LINKS_MAX
 
     # Errors.
 

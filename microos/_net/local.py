@@ -115,13 +115,15 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
         address: The address of one node, as shown by `microos members`. By default, all nodes are
             listed.
     """
-    found = []
+    paths = []
     for directory in _private_directories():
-        if not address:
-            found += sorted(directory.glob(_entry(cluster, "*")))
-        elif (path := directory / _entry(cluster, address)).exists():
-            found.append(path)
-    return found
+        if address:
+            path = directory / _entry(cluster, address)
+            if path.exists():
+                paths.append(path)
+        else:
+            paths += sorted(directory.glob(_entry(cluster, "*")))
+    return paths
 
 
 def nearby_sockets(cluster: str) -> list[Path]:
@@ -133,14 +135,20 @@ def nearby_sockets(cluster: str) -> list[Path]:
     project = None
     with suppress(OSError):
         project = _project_of(Path.cwd())
-    dev = _entry(cluster, _dev_address())
+    dev_entry = _entry(cluster, _dev_address())
     default_port = DEFAULT_NODE[DEFAULT_NODE.index(":") :]
 
     def clues(path: Path) -> tuple[bool, bool, bool]:
-        return path.name == dev, project in _projects_of(path), path.name.endswith(default_port)
+        """Return the signs that a socket is the right one, strongest first."""
+        is_dev_server = path.name == dev_entry
+        is_in_project = project in _projects_of(path)
+        has_default_port = path.name.endswith(default_port)
+        return is_dev_server, is_in_project, has_default_port
 
-    found = [path for path in sockets(cluster) if cluster != DEFAULT_CLUSTER or any(clues(path))]
-    return sorted(found, key=clues, reverse=True)
+    candidates = sockets(cluster)
+    if cluster == DEFAULT_CLUSTER:
+        candidates = [path for path in candidates if any(clues(path))]
+    return sorted(candidates, key=clues, reverse=True)
 
 
 def socket_in(directory: Path) -> Path:
@@ -187,12 +195,14 @@ def _project_of(directory: Path) -> Path:
 
 def _projects_of(entry: Path) -> list[Path]:
     """Return the project that a node was started in, and the one that holds its data directory."""
-    found = []
+    projects = []
     with suppress(OSError):
         note = entry.with_name(f"project-{entry.name}").read_bytes()
-        found.append(Path(os.fsdecode(note)))
-        found.append(_project_of(entry.readlink().resolve().parent.parent))
-    return found
+        projects.append(Path(os.fsdecode(note)))
+        # This raises unless the entry is a symlink into a data directory.
+        data_dir = entry.readlink().resolve().parent
+        projects.append(_project_of(data_dir.parent))
+    return projects
 
 
 def _dev_address() -> str:
@@ -232,11 +242,14 @@ def _private_directories() -> list[Path]:
 
 def _candidates() -> list[Path]:
     name = f"microos-{os.geteuid()}"
-    found = [Path(runtime, "microos")] if (runtime := os.environ.get("XDG_RUNTIME_DIR")) else []
-    found.append(Path(os.environ.get("TMPDIR") or "/tmp", name))
-    if not _fits(found[-1] / LONGEST_ENTRY):  # On macOS, TMPDIR alone takes 49 bytes.
-        found.append(Path("/tmp", name))
-    return found
+    directories = []
+    if runtime := os.environ.get("XDG_RUNTIME_DIR"):
+        directories.append(Path(runtime, "microos"))
+    temporary = Path(os.environ.get("TMPDIR") or "/tmp", name)
+    directories.append(temporary)
+    if not _fits(temporary / LONGEST_ENTRY):  # On macOS, TMPDIR alone takes 49 bytes.
+        directories.append(Path("/tmp", name))
+    return directories
 
 
 def _fits(socket_path: Path) -> bool:

@@ -43,26 +43,28 @@ class FrameQueue:
         The first frame that doesn't fit is dropped, and the rest of `frames` isn't consumed.
         """
         if bulk:
-            queue, free = self._bulk, limits.LINK_BULK_BYTES - self.bulk_bytes
-            count_max = free
+            queue = self._bulk
+            free = limits.LINK_BULK_BYTES - self.bulk_bytes
+            count_max = free  # Bulk frames are limited only by their size.
         else:
             queue = self._urgent if urgent else self._normal
             free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self.bulk_bytes)
             count_max = limits.LINK_OUTBOX_FRAMES - (self._count - len(self._bulk))
-        taken = size = 0
+        accepted = 0
+        size = 0
         for frame in frames:
-            size += len(frame)
-            if size > free or taken >= count_max:
-                size -= len(frame)
+            new_size = size + len(frame)
+            if new_size > free or accepted >= count_max:
                 self.drops += 1
                 break
             queue.append(frame)
-            taken += 1
-        self._count += taken
+            accepted += 1
+            size = new_size
+        self._count += accepted
         self.size_bytes += size
         if bulk:
             self.bulk_bytes += size
-        return taken
+        return accepted
 
     def take(self, size_max: int) -> list[bytes]:
         """Remove and return the frames for the next write, in priority order.
@@ -74,12 +76,12 @@ class FrameQueue:
         taken: list[bytes] = []
         size = 0
         for queue in (self._urgent, self._normal, self._bulk):
-            before = size
+            size_before = size
             while queue and (not taken or size + len(queue[0]) <= size_max):
                 size += len(queue[0])
                 taken.append(queue.popleft())
             if queue is self._bulk:
-                self.bulk_bytes -= size - before
+                self.bulk_bytes -= size - size_before
             if queue:
                 break  # Lower-priority frames must not overtake a frame that didn't fit.
         self._count -= len(taken)

@@ -55,7 +55,9 @@ class Peer:
     @property
     def confirmed_link(self) -> PeerLink | None:
         """The link, if the peer has sent anything on it."""
-        return self.link if self.link is not None and self.link.replay.received else None
+        if self.link is not None and self.link.replay.received:
+            return self.link
+        return None
 
     def add_link(self, link: PeerLink, confirmed: PeerLink | None) -> PeerLink | None:
         """Add a new connection, resolving duplicates as described in the module docstring.
@@ -68,28 +70,35 @@ class Peer:
             The previous link if the peer has lost it or has restarted, and None otherwise. The
             calls on that link must fail, because the peer will never respond to them.
         """
-        old, spare = self.link, self.spare
+        old = self.link
         if old is None:
             self._use(link)
-        elif old.boot != link.boot:
+            return None
+
+        if old.boot != link.boot:  # The peer has restarted.
             old.abort()
             self._reset_spare()
             self._use(link)
             return old
-        elif old.inbound == link.inbound or old is confirmed:
+
+        is_same_dialer = old.inbound == link.inbound
+        if is_same_dialer or old is confirmed:  # The dialer has lost the old connection.
             self._reset_spare()
             self._use(link)
             old.retire()
             return old
-        elif link.dialer < old.dialer:
+
+        # Both sides dialed at once, and the connection of the lower boot ID wins. The other
+        # one is still read until its dialer closes it, so that no frame in flight is lost.
+        if link.dialer < old.dialer:
             self._use(link)
             if old.inbound:
                 old.retire()
             else:
                 old.close("duplicate", discard=False)
         else:
-            if spare is not None:
-                spare.retire()
+            if self.spare is not None:
+                self.spare.retire()
             self.spare = link
             old.abort_unless_responsive()
         return None

@@ -86,41 +86,68 @@ async def check_tcp(
     timeout: float,
 ) -> TcpResult:
     """Test an address, at which `node_id` is expected to listen unless it is None."""
-    connection, started_at = None, links.clock.now()
-    outcome: TcpOutcome = "dropped"  # Always what a timeout would mean at the current step.
-    try:
-        with links.clock.timeout_at(started_at + timeout):
-            connection = HandshakeConnection(await links.network.dial(address))
-            outcome = "stalled"
-            await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
-            hello = await exchange_hellos(
-                connection, links.label, links.me(), links.user_credential, wire.FLAG_REACHABILITY
-            )
-            if isinstance(hello, Bye):
-                return TcpResult("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
-            if node_id not in (None, hello.node_id) or links.rejection_reason(hello, connection):
-                return TcpResult("other_node")
-            if request.padding:
-                outcome = "mtu" if links.clock.now() - started_at < timeout / 2 else "slow"
-            await connection.stream.send_all(link_frame(request))
-            response = await connection.message()
-            if not isinstance(response, PathResponse):
-                return TcpResult("other_node")
-            return TcpResult("ok", response.source, response.dial_back)
-    except ConnectionRefusedError:
-        outcome = "refused"
-    except (TlsError, DecryptionError):
-        outcome = "secret"
-    except (ConnectionResetError, trio.BrokenResourceError, trio.ClosedResourceError):
-        outcome = "reset"
-    except OSError:
-        outcome = "unroutable"
-    except RemoteProtocolError:
-        outcome = "other_node"
-    finally:
-        if connection is not None:
-            connection.stream.abort()
-    return TcpResult(outcome)
+    return await _TcpTest(links, node_id, request, timeout).run(address)
+
+
+class _TcpTest:
+    """The tester's side of one test."""
+
+    def __init__(
+        self, links: LinkManager, node_id: NodeId | None, request: PathRequest, timeout: float
+    ) -> None:
+        self._links = links
+        self._node_id = node_id
+        self._request = request
+        self._timeout = timeout
+        self._started_at = links.clock.now()
+        self._outcome_on_timeout: TcpOutcome = "dropped"
+        """What a timeout would mean at the current step."""
+
+    async def run(self, address: Address) -> TcpResult:
+        try:
+            with self._links.clock.timeout_at(self._started_at + self._timeout):
+                connection = HandshakeConnection(await self._links.network.dial(address))
+                try:
+                    return await self._converse(connection)
+                finally:
+                    connection.stream.abort()
+        # The order matters: `TlsError` is a `BrokenResourceError`, `DecryptionError` is a
+        # `RemoteProtocolError`, and both connection errors are `OSError`s.
+        except ConnectionRefusedError:
+            return TcpResult("refused")
+        except (TlsError, DecryptionError):
+            return TcpResult("secret")
+        except (ConnectionResetError, trio.BrokenResourceError, trio.ClosedResourceError):
+            return TcpResult("reset")
+        except OSError:
+            return TcpResult("unroutable")
+        except RemoteProtocolError:
+            return TcpResult("other_node")
+        return TcpResult(self._outcome_on_timeout)
+
+    async def _converse(self, connection: HandshakeConnection) -> TcpResult:
+        """Authenticate the target, and then exchange the padded request and response."""
+        links = self._links
+        self._outcome_on_timeout = "stalled"
+        await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
+        hello = await exchange_hellos(
+            connection, links.label, links.me(), links.user_credential, wire.FLAG_REACHABILITY
+        )
+        if isinstance(hello, Bye):
+            return TcpResult("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
+        is_expected = self._node_id in (None, hello.node_id)
+        if not is_expected or links.rejection_reason(hello, connection):
+            return TcpResult("other_node")
+
+        if self._request.padding:
+            # Blame the large frame only if it has more time than the small ones needed.
+            elapsed = links.clock.now() - self._started_at
+            self._outcome_on_timeout = "mtu" if elapsed < self._timeout / 2 else "slow"
+        await connection.stream.send_all(link_frame(self._request))
+        response = await connection.message()
+        if not isinstance(response, PathResponse):
+            return TcpResult("other_node")
+        return TcpResult("ok", response.source, response.dial_back)
 
 
 async def serve_test(
@@ -134,6 +161,7 @@ async def serve_test(
         dial_back: Given the tester's `Hello` and source host, returns `PathResponse.dial_back`.
     """
     preface = wire.pack_preface(links.label)
+    # A dual-stack socket reports an IPv4 peer with this prefix.
     source = connection.stream.peer.host.removeprefix("::ffff:")
     try:
         with links.clock.timeout_at(links.clock.now() + SERVE_TIMEOUT):

@@ -23,6 +23,9 @@ Silence alone never closes a connection. It is only given up if
 - the peer responds, but has restarted or no longer has the connection; or
 - the replacement stalls at the same byte, which is the symptom of an MTU black hole.
 
+Only the process at the other end of a connection can resume it. Another authenticated peer can't,
+even if it knows the connection's ID.
+
 Source: the data-level acknowledgments and reinjection of Multipath TCP (RFC 8684, section 3.3).
 """
 
@@ -106,7 +109,9 @@ class ReplayBuffer:
         )
         self._chunks: deque[bytes] = deque()
         self._header = b""
+        """As much of the offset at the start of a new stream as has arrived."""
         self._skipped = 0
+        """The number of replayed bytes that `skip_replayed` has seen on the new stream."""
         self._replaced: list[ByteStream] = []
 
     def record(self, data: bytes) -> None:
@@ -114,12 +119,15 @@ class ReplayBuffer:
         self._chunks.append(data)
         self.sent += len(data)
         if self.sent - self.start > self._size_max:
+            # The peer isn't acknowledging. Bound the memory, even though the connection can't be
+            # resumed if the peer turns out to lack the discarded bytes.
             self._trim(self.sent - self._size_max // 2)
 
     def acknowledge(self, count: int) -> None:
         """Process a byte count that the peer has just reported on the connection itself."""
         if self.acknowledged < count <= self.sent:
-            self.acknowledged, self.acknowledged_at = count, self.received_at
+            self.acknowledged = count
+            self.acknowledged_at = self.received_at
             self._trim(count)
 
     def report(self) -> int:
@@ -142,7 +150,9 @@ class ReplayBuffer:
         if len(self._replaced) >= limits.REPLACED_STREAMS_MAX:
             self._replaced.pop(0).abort()
         self._replaced.append(old)
-        self.is_switching, self._header, self._skipped = True, b"", 0
+        self.is_switching = True
+        self._header = b""
+        self._skipped = 0
         # On a slow link, repeating the received part of a large write could take seconds.
         offset = min(max(self.start, peer_received), self.sent)
         return offset.to_bytes(OFFSET_SIZE) + b"".join(self._chunks)[offset - self.start :]
@@ -153,17 +163,21 @@ class ReplayBuffer:
         Raises:
             RemoteProtocolError: If the peer's replay would leave a gap.
         """
-        missing = OFFSET_SIZE - len(self._header)
-        self._header += data[:missing]
+        # The stream starts with the offset from which the peer replays, possibly in pieces.
+        header_missing = OFFSET_SIZE - len(self._header)
+        self._header += data[:header_missing]
         if len(self._header) < OFFSET_SIZE:
             return b""
-        self.close()
-        repeated = self.received - int.from_bytes(self._header) - self._skipped
+        self.close()  # The peer has evidently switched, so the old streams can go.
+
+        payload = data[header_missing:]
+        payload_offset = int.from_bytes(self._header) + self._skipped
+        repeated = self.received - payload_offset
         if repeated < 0:
             raise RemoteProtocolError(f"the resumed stream lacks {-repeated} bytes")
-        self._skipped += len(data) - missing
-        self.is_switching = len(data) - missing < repeated
-        return data[missing + repeated :]
+        self._skipped += len(payload)
+        self.is_switching = len(payload) < repeated
+        return payload[repeated:]
 
     def close(self) -> None:
         """Reset the streams that have been replaced."""
@@ -260,7 +274,8 @@ class Watchdogs:
         async with trio.open_nursery() as self.nursery:
             try:
                 while True:
-                    await clock.sleep_until(due := next_second(clock.now()))
+                    due = next_second(clock.now())
+                    await clock.sleep_until(due)
                     now = clock.now()
                     for watchdog in list(self.all):
                         watchdog.check(now, was_paused=now > due + LATE_TIMER)
@@ -271,10 +286,12 @@ class Watchdogs:
         self, connection: HandshakeConnection, hello: Hello, request: ResumeRequest
     ) -> bytes:
         """Hand an authenticated connection to its watchdog, or return the frame that rejects it."""
-        requested = hello.node_id, hello.boot, request.id
+        # The connection ID alone isn't enough. Any peer that learned it could take over the
+        # connection, read its unacknowledged output, and send frames in the other node's name.
+        requested = (hello.node_id, hello.boot, request.id)
         for watchdog in self.all:
-            each = watchdog.connection
-            if (each.node_id, each.boot, each.replay.id) == requested:
+            watched = watchdog.connection
+            if (watched.node_id, watched.boot, watched.replay.id) == requested:
                 return await watchdog.accept(connection, request)
         return link_frame(ResumeResponse("unknown"))
 
@@ -316,6 +333,7 @@ class ConnectionWatchdog:
         self._accepted: dict[int, HandshakeConnection] = {}
         """The replacements that we have accepted, by generation, until the peer commits to one."""
         self._generation = 0
+        """How many times the connection has been replaced."""
         self._stalls: set[tuple[str, int]] = set()
         """The direction and offset of each stall that led to the last replacement we accepted."""
         self._switched_at = -inf
@@ -347,15 +365,24 @@ class ConnectionWatchdog:
             urgent: Whether a lease or an election depends on the connection.
         """
         timeouts = self._links.timeouts
-        least = timeouts.urgent_keepalive if urgent else timeouts.routine_keepalive
-        wait = max(min(max(least, 2 * self._round_trip), 4 * least), self._patience())
+        base_wait = timeouts.urgent_keepalive if urgent else timeouts.routine_keepalive
+        # Allow two round trips, but within limits, because the last one may have included a pause.
+        wait = min(max(base_wait, 2 * self._round_trip), 4 * base_wait)
+        wait = max(wait, self._patience())
+
         if self.is_waiting():
-            at = max(self._keepalive_at + wait, self._attempted_at + max(8 * least, wait))
-            if at < self._dial_at and not self._is_dialing:
-                self._schedule_dial(at)
-        elif self in self._watchdogs.all:
-            self._awaited, self._keepalive_at = self._replay.sent, self._clock.now()
-            self._attempts, self._attempted_at, self.has_written = 0, -inf, False
+            # One keepalive at a time is enough, but this call may bring the dial forward. It keeps
+            # its distance from the last attempt, or every frame could trigger a handshake.
+            earliest_retry = self._attempted_at + max(8 * base_wait, wait)
+            dial_at = max(self._keepalive_at + wait, earliest_retry)
+            if dial_at < self._dial_at and not self._is_dialing:
+                self._schedule_dial(dial_at)
+        elif self in self._watchdogs.all:  # Otherwise, `stop` has been called.
+            self._awaited = self._replay.sent
+            self._keepalive_at = self._clock.now()
+            self._attempts = 0
+            self._attempted_at = -inf
+            self.has_written = False
             self._schedule_dial(self._keepalive_at + wait)
             self.connection.send_keepalive()
 
@@ -369,8 +396,8 @@ class ConnectionWatchdog:
             if self.has_written or now >= self._replay.acknowledged_at + self._idle_after:
                 self.check_alive()
         elif was_paused:
-            self._keepalive_at = now
-        elif self._give_up_at() < now + 1.0:
+            self._keepalive_at = now  # Our own pause must not count as the peer's silence.
+        elif self._give_up_at() < now + 1.0:  # The next check would be too late.
             self._clock.call_at(self._give_up_at(), self._abort_if_unreachable)
 
     def _give_up_at(self) -> float:
@@ -399,58 +426,86 @@ class ConnectionWatchdog:
             nursery.start_soon(self._dial)
 
     async def _dial(self) -> None:
-        connection, is_reachable = self.connection, True
+        """Make one attempt to replace the connection, and schedule another if it stays silent."""
+        connection = self.connection
         address = self._links.address_of(connection.node_id) or connection.address
         deadline = self._clock.now() + self._watchdogs.dial_timeout
+        has_dial_failed = False
         with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline), ExitStack() as cleanup:
+            # The acknowledgment may have arrived, and merely be waiting for the reading thread.
             await connection.catch_up()
             if self.is_waiting():
-                is_reachable = False
                 self._links.counters["links.replacements_dialed"] += 1
-                dialed = await dial_beside_link(self._links, connection.node_id, address, cleanup)
-                is_reachable = True
-                await self._request(*dialed)
-        self._is_dialing = self._is_requesting = False
-        if not self.is_waiting():
-            return
-        if not is_reachable:
-            connection.avoid()
-        self._attempts, self._attempted_at = self._attempts + 1, self._clock.now()
+                has_dial_failed = True  # This stands if the dial raises or times out.
+                new, hello = await dial_beside_link(
+                    self._links, connection.node_id, address, cleanup
+                )
+                has_dial_failed = False
+                await self._request(new, hello)
+        self._is_dialing = False
+        self._is_requesting = False
+
+        # Even a replaced connection isn't trusted until the keepalive has been acknowledged on it.
+        if self.is_waiting():
+            if has_dial_failed:
+                connection.avoid()
+            self._schedule_retry()
+
+    def _schedule_retry(self) -> None:
+        self._attempts += 1
+        self._attempted_at = self._clock.now()
         backoff = Backoff(self._links.timeouts.urgent_keepalive, KEEPALIVE_WAIT)
         delay = max(backoff.delay(self._attempts), self._patience())
         self._schedule_dial(self._attempted_at + delay)
 
     async def _request(self, new: HandshakeConnection, hello: Hello) -> None:
         """Ask the peer whether to continue on a new connection, and act on its verdict."""
-        replay, generation = self._replay, self._generation
+        # While we were dialing, the connection may have recovered, or the peer may have offered a
+        # replacement of its own.
         if not self.is_waiting() or self._accepted:
             return
-        if hello.boot != self.connection.boot:
+        if hello.boot != self.connection.boot:  # The peer has restarted.
             self.connection.abort()
             return
+
         self._is_requesting = True
         request = ResumeRequest(
-            replay.id, generation, replay.start, replay.sent, replay.received, self._is_receiving()
+            id=self._replay.id,
+            generation=self._generation,
+            start=self._replay.start,
+            sent=self._replay.sent,
+            received=self._replay.received,
+            is_receiving=self._is_receiving(),
         )
         await new.stream.send_all(link_frame(request))
         response = await new.message()
-        if not isinstance(response, ResumeResponse) or generation != self._generation:
+        # If we have switched to the peer's replacement meanwhile, the verdict is out of date.
+        if not isinstance(response, ResumeResponse) or request.generation != self._generation:
             return
+
         if response.verdict == "resume":
             new.stream.send_nowait(COMMIT)
             self._switch(new, response.received)
         elif response.verdict == "stalled":
             self._abort_stalled()
-        elif response.verdict == "unknown" and not self._accepted and not self._is_receiving():
-            # The peer doesn't know a new link either until its `UseLink` has arrived.
-            age = self._clock.now() - self._opened_at
-            if replay.received or age > 2 * self._watchdogs.dial_timeout:
-                self.connection.abort()
+        elif response.verdict == "unknown":
+            self._abort_if_forgotten()
+
+    def _abort_if_forgotten(self) -> None:
+        """Give up a connection that the peer doesn't know, unless it shows signs of life."""
+        if self._accepted or self._is_receiving():
+            return
+        # The peer doesn't know a new link either until its `UseLink` has arrived.
+        age = self._clock.now() - self._opened_at
+        if self._replay.received or age > 2 * self._watchdogs.dial_timeout:
+            self.connection.abort()
 
     # Accepting a replacement.
 
     async def accept(self, new: HandshakeConnection, request: ResumeRequest) -> bytes:
         """Take over a new connection, or return the frame that rejects it."""
+        # Our byte counts mean nothing until the reading thread has had a turn. If it is blocked,
+        # respond with `wait` before the dialer's own timeout expires.
         verdict: ResumeVerdict = "wait"
         with self._clock.timeout_at(self._clock.now() + self._watchdogs.dial_timeout / 2):
             await self.connection.catch_up()
@@ -460,28 +515,39 @@ class ConnectionWatchdog:
             self._abort_stalled()
         if verdict != "resume" or self._watchdogs.nursery is None:
             return response
+
+        # A dialer makes one attempt at a time, so it has given up any earlier one.
         if abandoned := self._accepted.get(request.generation):
             abandoned.stream.abort()
-        self._accepted[request.generation], new.is_handed_over = new, True
+        self._accepted[request.generation] = new
+        new.is_handed_over = True
         self._watchdogs.nursery.start_soon(self._await_commit, new, response, request)
         return b""
 
     def _verdict(self, request: ResumeRequest) -> ResumeVerdict:
+        """Decide on a `ResumeRequest`, and abort the connection if it can't be resumed."""
         # The peer is ahead of us if a replacement was dropped before its `COMMIT` reached us.
         is_current = 0 <= request.generation - self._generation < limits.REPLACED_STREAMS_MAX
-        # If both ends have asked, the request of the lower boot ID wins.
-        if self._is_requesting and (self._links.me().boot < self.connection.boot or not is_current):
-            return "wait"
         if not is_current:
-            return "wait" if self._accepted else "unknown"
+            is_switch_pending = self._is_requesting or bool(self._accepted)
+            return "wait" if is_switch_pending else "unknown"
+        # If both ends have asked, the request of the lower boot ID wins.
+        if self._is_requesting and self._links.me().boot < self.connection.boot:
+            return "wait"
+
         stalls = self._find_stalls(request)
+        if not stalls:
+            return "wait"  # The connection is merely slow.
+        # One end has already discarded bytes that the other lacks.
         has_gap = request.start > self._replay.received or self._replay.start > request.received
-        if stalls and has_gap:
+        if has_gap:
             self.connection.abort()
             return "unknown"
         if stalls & self._stalls:
-            return "stalled" if self._clock.now() >= self._switched_at + KEEPALIVE_WAIT else "wait"
-        return "resume" if stalls else "wait"
+            # The last replacement is stuck at the same byte, so another one wouldn't help.
+            has_had_time = self._clock.now() >= self._switched_at + KEEPALIVE_WAIT
+            return "stalled" if has_had_time else "wait"
+        return "resume"
 
     def _find_stalls(self, request: ResumeRequest) -> set[tuple[str, int]]:
         """Return the directions in which bytes are missing and none have arrived recently."""
@@ -495,24 +561,35 @@ class ConnectionWatchdog:
     async def _await_commit(
         self, new: HandshakeConnection, response: bytes, request: ResumeRequest
     ) -> None:
-        stalls, is_committed = self._find_stalls(request), False
+        """Send the verdict `resume`, and switch to the new connection once the dialer has.
+
+        We can't switch any earlier, because the dialer may time out before it reads the verdict,
+        and would then stay on the old connection.
+        """
+        stalls = self._find_stalls(request)
+        should_switch = False
         try:
             deadline = self._clock.now() + 2 * KEEPALIVE_WAIT
             with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
                 await new.stream.send_all(response)
                 is_committed = await new.stream.receive_some(len(COMMIT)) == COMMIT
+                # A later replacement may have overtaken this one.
+                should_switch = is_committed and request.generation >= self._generation
         finally:
             if self._accepted.get(request.generation) is new:
                 del self._accepted[request.generation]
-            if not is_committed or request.generation < self._generation:
-                is_committed = False
+            if not should_switch:
                 new.stream.abort()
-        if is_committed:
-            for skipped in range(self._generation, request.generation):
-                if dropped := self._accepted.pop(skipped, None):
-                    dropped.stream.abort()
-            self._stalls, self._generation = stalls, request.generation
-            self._switch(new, request.received)
+        if not should_switch:
+            return
+
+        # The dialer has moved on from the replacements whose `COMMIT` we are still waiting for.
+        for skipped in range(self._generation, request.generation):
+            if dropped := self._accepted.pop(skipped, None):
+                dropped.stream.abort()
+        self._stalls = stalls
+        self._generation = request.generation
+        self._switch(new, request.received)
 
     # Shared by both ends.
 

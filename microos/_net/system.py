@@ -80,14 +80,14 @@ class SystemUdp:
         while True:
             if self._sock.fileno() < 0:
                 raise trio.ClosedResourceError("the socket was closed")
-            found = self._drain()
-            if found:
-                return found
+            datagrams = self._drain()
+            if datagrams:
+                return datagrams
             await trio.lowlevel.wait_readable(self._sock)
 
     def _drain(self) -> list[tuple[bytes, Address]]:
         """Read the pending datagrams, copying each one because the buffer is reused."""
-        found: list[tuple[bytes, Address]] = []
+        datagrams: list[tuple[bytes, Address]] = []
         for _ in range(DATAGRAMS_PER_WAKE):
             try:
                 size, source = self._sock.recvfrom_into(self._buffer)
@@ -95,8 +95,8 @@ class SystemUdp:
                 break
             except OSError:
                 continue  # An ICMP error for an earlier datagram; this read has cleared it.
-            found.append((bytes(self._buffer[:size]), _address(source)))
-        return found
+            datagrams.append((bytes(self._buffer[:size]), _address(source)))
+        return datagrams
 
     def close(self) -> None:
         _close(self._sock)
@@ -154,7 +154,7 @@ class SystemStream:
             return None
         except OSError as error:
             if error.errno is None:
-                raise
+                raise  # As in `send_nowait`, this comes from a signal handler.
             return b""
 
     def fileno(self) -> int:
@@ -228,21 +228,28 @@ class SystemListener:
                 if error.errno in _PROPAGATED_ERRNOS:
                     raise
                 # On Linux, accept also returns pending errors of the new connection; see accept(2).
-                await trio.sleep(EXHAUSTED_BACKOFF if error.errno in _EXHAUSTED else 0.0)
+                backoff = EXHAUSTED_BACKOFF if error.errno in _EXHAUSTED else 0.0
+                await trio.sleep(backoff)
                 continue
-            if sock.family == socket.AF_UNIX:
-                # If the user is unknown, the permissions of the socket and its directory suffice.
-                if platform.peer_user_id(sock) not in (None, ROOT, os.geteuid()):
-                    sock.close()
-                    continue
-            elif source is None:  # macOS omits the address if the peer has already disconnected.
+            if self._admit(sock, source):
+                close_in_children(sock, socket.socket.close)
+                return SystemStream(sock, _address(source))
+
+    @staticmethod
+    def _admit(sock: socket.socket, source: object) -> bool:
+        """Return whether to serve an accepted socket. If not, or if this raises, it is closed."""
+        if sock.family == socket.AF_UNIX:
+            # If the user is unknown, the permissions of the socket and its directory suffice.
+            if platform.peer_user_id(sock) not in (None, ROOT, os.geteuid()):
                 sock.close()
-                continue
-            elif _exceeds_descriptor_budget(sock.fileno()):
-                sock.close()
-                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-            close_in_children(sock, socket.socket.close)
-            return SystemStream(sock, _address(source))
+                return False
+        elif source is None:  # macOS omits the address if the peer has already disconnected.
+            sock.close()
+            return False
+        elif _exceeds_descriptor_budget(sock.fileno()):
+            sock.close()
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return True
 
     def close(self) -> None:
         _close(self._sock)
@@ -307,7 +314,7 @@ class SystemNetwork:
         try:
             # A lookup can't be interrupted, so cancellation abandons its daemon thread. It has its
             # own limiter, because an outage would otherwise starve every other user of threads.
-            found = await trio.to_thread.run_sync(
+            results = await trio.to_thread.run_sync(
                 partial(socket.getaddrinfo, name, port, type=socket.SOCK_STREAM),
                 thread_name=thread_name,
                 abandon_on_cancel=True,
@@ -315,7 +322,7 @@ class SystemNetwork:
             )
         except UnicodeError as error:
             raise OSError(errno.EINVAL, f"expected a host name, got {host!r}") from error
-        return tuple(dict.fromkeys(_address(sockaddr) for *_, sockaddr in found))
+        return tuple(dict.fromkeys(_address(sockaddr) for *_, sockaddr in results))
 
 
 def source_address(destination: str) -> str:

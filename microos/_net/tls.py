@@ -79,7 +79,9 @@ class TlsContext:
         self._entropy = entropy
         self._private = private
         self._version = -1
+        """The version of the keyring from which `_contexts` was built."""
         self._contexts: dict[bool, ssl.SSLContext] = {}
+        """The server's context under True, and the client's under False."""
         self._current_contexts()
 
     def dial(self) -> OpenSslSession:
@@ -192,7 +194,8 @@ class OpenSslSession:
         if len(data) < RECORD_SIZE:
             return data
         # OpenSSL returns one record at a time, and a full-size record is usually followed by more.
-        parts, size = [data], len(data)
+        parts = [data]
+        size = len(data)
         while len(data) == RECORD_SIZE and size + RECORD_SIZE <= size_max:
             try:
                 data = self._ssl.read(RECORD_SIZE)
@@ -242,9 +245,9 @@ def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[s
 
 
 def _unauthenticated(error: Exception) -> DecryptionError:
-    found = getattr(error, "verify_message", "") or getattr(error, "reason", "") or error
+    problem = getattr(error, "verify_message", "") or getattr(error, "reason", "") or error
     return DecryptionError(
-        f"the peer isn't a node in this cluster ({found}); check that both nodes use the same "
+        f"the peer isn't a node in this cluster ({problem}); check that both nodes use the same "
         "secret and cluster label",
         reason="unauthenticated",
     )

@@ -86,6 +86,7 @@ class TlsStream:
         self._unsent = b""
         """Ciphertext from `send_nowait` that the underlying stream didn't accept."""
         self._sending = False
+        """Whether `send_all` is running, or was interrupted and may have left half a record."""
         self._received_end = False
         """Whether the peer has sent close_notify."""
         self._closed = False
@@ -108,11 +109,15 @@ class TlsStream:
         """Flush any ciphertext that `send_nowait` was unable to send."""
         if self._unsent:
             await self._stream.send_all(self._unsent)
-        self._unsent, self.can_send_nowait = b"", True
+        self._unsent = b""
+        self.can_send_nowait = True
 
     def send_nowait(self, data: Buffer) -> int:
+        # Encryption can't be undone, so plaintext counts as sent once it has been encrypted. To
+        # bound the leftover ciphertext, no more is accepted until the socket has taken all of it.
         if self._unsent and not self._closed:
-            self._unsent = self._unsent[self._stream.send_nowait(self._unsent) :]
+            sent = self._stream.send_nowait(self._unsent)
+            self._unsent = self._unsent[sent:]
             self.can_send_nowait = not self._unsent
         if self._closed or self._unsent or not data:
             return 0
@@ -122,7 +127,8 @@ class TlsStream:
         except RemoteProtocolError:
             return 0  # `send_all` will raise the error.
         ciphertext = self._session.data_to_send()
-        self._unsent = ciphertext[self._stream.send_nowait(ciphertext) :]
+        sent = self._stream.send_nowait(ciphertext)
+        self._unsent = ciphertext[sent:]
         self.can_send_nowait = not self._unsent
         return len(part)
 
@@ -136,7 +142,11 @@ class TlsStream:
                 parts.append(data)
         except RemoteProtocolError:
             return b""
-        return b"".join(parts) if parts else (ciphertext if ciphertext == b"" else data)
+        if parts:
+            return b"".join(parts)
+        # The connection ends with either the socket's EOF or the peer's close_notify alert.
+        has_ended = ciphertext == b"" or data == b""
+        return b"" if has_ended else None
 
     def fileno(self) -> int:
         return cast(PollableStream, self._stream).fileno()
@@ -151,14 +161,14 @@ class TlsStream:
                 raise TlsError(str(error)) from error
             if data is not None:
                 break
-            data_in = await self._stream.receive_some(max(max_bytes, CHUNK))
+            ciphertext = await self._stream.receive_some(max(max_bytes, CHUNK))
             waited = True
-            if not data_in:
+            if not ciphertext:
                 # EOF without close_notify could be a truncation attack.
                 raise trio.BrokenResourceError(
                     "the connection closed without a TLS close_notify alert"
                 )
-            self._session.feed(data_in)
+            self._session.feed(ciphertext)
         if not waited:  # Let other tasks run even if data is always available.
             await trio.lowlevel.checkpoint()
         self._received_end = not data

@@ -98,7 +98,7 @@ class TrioTransport(StreamTransport):
     async def _read(self) -> None:
         with self._scope:
             async with trio.open_nursery() as self._nursery:
-                if self.is_backlogged:
+                if self.is_backlogged:  # `write` was called before this task had a nursery.
                     self._wait_writable()
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                     while data := await self._stream.receive_some(self._listener.read_size):

@@ -170,27 +170,35 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
         raise RemoteProtocolError(
             f"expected a microos datagram, got {len(data)} bytes of unrecognized data"
         )
-    _, version, flags, found, key, sender, counter = _HEAD.unpack_from(data)
+    _, version, flags, their_label, key_id, sender, counter = _HEAD.unpack_from(data)
     if version != VERSION:
         raise RemoteProtocolError(f"expected protocol version {VERSION}, got {version}")
-    encrypted = bool(flags & FLAG_ENCRYPTED)
-    if not encrypted and _CRC.unpack_from(data, len(data) - 4)[0] != crc32(memoryview(data)[:-4]):
-        raise RemoteProtocolError("datagram checksum mismatch")
-    if found != label:
-        raise WrongClusterError(f"expected cluster label {label:08x}, got {found:08x}")
-    if encrypted != (key != 0) or sender == 0:
-        raise RemoteProtocolError(f"invalid datagram header (key ID {key})")
+    is_encrypted = bool(flags & FLAG_ENCRYPTED)
     is_contact = bool(flags & FLAG_CONTACT)
+    crc_start = len(data) - _CRC.size
+    # Check the CRC before the label, so that a corrupt label isn't reported as another cluster.
+    if not is_encrypted:
+        (crc,) = _CRC.unpack_from(data, crc_start)
+        if crc != crc32(memoryview(data)[:crc_start]):
+            raise RemoteProtocolError("datagram checksum mismatch")
+    if their_label != label:
+        raise WrongClusterError(f"expected cluster label {label:08x}, got {their_label:08x}")
+    has_key_id = key_id != 0
+    if is_encrypted != has_key_id or sender == 0:
+        raise RemoteProtocolError(f"invalid datagram header (key ID {key_id})")
+
     if keyring is None:
-        if encrypted:
+        if is_encrypted:
             raise DecryptionError(
                 "expected a plaintext datagram, got an encrypted one", reason="encrypted"
             )
-        return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEADER : -4], is_contact)
-    if not encrypted:
-        raise DecryptionError("expected an encrypted datagram, got plaintext", reason="plain")
-    head, rest = data[: limits.DATAGRAM_HEADER], data[limits.DATAGRAM_HEADER :]
-    payload = keyring.decrypt(key, BootId(sender), counter, head, rest)
+        payload = data[limits.DATAGRAM_HEADER : crc_start]
+    else:
+        if not is_encrypted:
+            raise DecryptionError("expected an encrypted datagram, got plaintext", reason="plain")
+        head = data[: limits.DATAGRAM_HEADER]
+        ciphertext = data[limits.DATAGRAM_HEADER :]
+        payload = keyring.decrypt(key_id, BootId(sender), counter, head, ciphertext)
     return Datagram(BootId(sender), counter, payload, is_contact)
 
 
@@ -207,13 +215,13 @@ def unpack_preface(data: bytes, label: int) -> int:
         RemoteProtocolError: If the data isn't a microos preface.
     """
     assert len(data) == PREFACE_SIZE
-    magic, version, flags, found = _PREFACE.unpack(data)
+    magic, version, flags, their_label = _PREFACE.unpack(data)
     if magic != MAGIC:
         raise RemoteProtocolError(f"expected a microos preface, got {data!r}")
     if version != VERSION:
         raise RemoteProtocolError(f"expected protocol version {VERSION}, got {version}")
-    if found != label:
-        raise WrongClusterError(f"expected cluster label {label:08x}, got {found:08x}")
+    if their_label != label:
+        raise WrongClusterError(f"expected cluster label {label:08x}, got {their_label:08x}")
     return int(flags)
 
 
@@ -228,7 +236,8 @@ def pack_frame(channel: int, body: bytes, flags: int = 0) -> bytes:
 
 def pack_frames(channel: int, bodies: Iterable[bytes], flags: int = 0) -> Iterator[bytes]:
     """Yield one frame for each body. For a batch, this is faster than calling `pack_frame`."""
-    pack, kind = _FRAME.pack, channel << 8 | flags
+    pack = _FRAME.pack
+    kind = channel << 8 | flags  # The part of the checksum's seed that all of the frames share.
     for body in bodies:
         length = len(body)
         assert 0 < length <= limits.FRAME_MAX
@@ -260,22 +269,34 @@ class FrameReader:
         if self._parts:
             self._parts.append(data)
             self._size += len(data)
+            # Joining the chunks of a large frame after every read would take quadratic time.
             if self._size < self._needed:
                 return []
-            data = b"".join(self._parts)
-        elif (size := len(data) - limits.FRAME_HEADER) > 0:
-            # Fast path for exactly one valid frame, which is what sequential calls receive.
+            return self._parse(b"".join(self._parts))
+
+        # Fast path for exactly one valid frame, which is what sequential calls receive. Anything
+        # else, including every error, is left to `_parse`.
+        body_size = len(data) - limits.FRAME_HEADER
+        if body_size > 0:
             length, number, flags, checksum = _FRAME.unpack_from(data)
-            if length == size and number in CHANNELS:
-                (known, limit), body = CHANNELS[number], data[limits.FRAME_HEADER :]
+            if length == body_size and number in CHANNELS:
+                channel, limit = CHANNELS[number]
+                body = data[limits.FRAME_HEADER :]
                 if length <= limit and xxh3(body, length << 16 | number << 8 | flags) == checksum:
-                    return [(known, body)]
+                    return [(channel, body)]
+        return self._parse(data)
+
+    def _parse(self, data: bytes) -> list[tuple[Channel, bytes]]:
+        """Return the complete frames in `data`, which starts with a header, and buffer the rest."""
         frames: list[tuple[Channel, bytes]] = []
-        start, size = 0, len(data)
-        needed = header = limits.FRAME_HEADER
-        while (body_start := start + header) <= size:
+        header_size = limits.FRAME_HEADER
+        size = len(data)
+        start = 0
+        needed = header_size
+        while (body_start := start + header_size) <= size:
             length, number, flags, checksum = _FRAME.unpack_from(data, start)
             channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
+            # Check the length before waiting for the body, or a peer could make us buffer 4 GiB.
             if not 0 < length <= limit:
                 raise RemoteProtocolError(
                     f"invalid frame length {length} on channel {number}: must be between 1 and "
@@ -288,12 +309,15 @@ class FrameReader:
             body = data[body_start:end]
             if xxh3(body, length << 16 | number << 8 | flags) != checksum:
                 raise RemoteProtocolError("frame checksum mismatch")
-            if channel is not None:
+            if channel is not None:  # A skippable frame on an unknown channel is dropped.
                 frames.append((channel, body))
             start = end
-        if start < size or self._parts:
-            self._parts = [data[start:]] if start < size else []
-            self._size, self._needed = size - start, needed
+
+        has_rest = start < size
+        if has_rest or self._parts:  # Otherwise, the buffer was empty and stays empty.
+            self._parts = [data[start:]] if has_rest else []
+            self._size = size - start
+            self._needed = needed
             self.read_size = BULK_READ_SIZE if needed > READ_SIZE else READ_SIZE
         return frames
 

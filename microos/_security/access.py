@@ -4,27 +4,7 @@
     the call's link ───▶ source ───┼─▶ Authorizer ─▶ allowed, or UnauthorizedError
     the cluster's rules ───────────┘
 
-Everything that a rule can allow or deny is named by a *resource*:
-
-| Resource | Covers |
-|---|---|
-| `orders.create` | calls to this endpoint |
-| `microos.config.set` | an admin operation, here `microos config set` |
-| `config.read/orders`, `config.write/orders` | a document (`NAMESPACE:orders` if namespaced) |
-| `kv.read/carts`, `kv.write/carts` | a bucket in the KV store |
-| `event.read/order.placed`, `event.write/order.placed` | a topic's messages and durable events |
-| `lock.read/billing`, `lock.write/billing` | a lock or an election |
-| `task.read/mail.send`, `task.write/mail.send` | a background task |
-| `db.read/shop.orders`, `db.write/shop.orders` | a database table |
-
-A request is evaluated in this order:
-
-1. If the endpoint declares a scope, that scope is always required.
-2. Among the rules that match the resource, the source and the identity, the highest priority wins.
-   On a tie, deny takes precedence over allow.
-3. If no rule matches, endpoints that are public or declare a scope are allowed. Any other request
-   is allowed if no rules exist for its kind of operation (such as calls or `kv.write`), and denied
-   otherwise.
+`policy.py` describes the resources that rules name, and the order in which they are evaluated.
 
 Buckets, documents, locks and topics whose names start with `microos.` or `microos:` are internal.
 Rules don't apply to them, and untrusted clients are denied access.
@@ -47,26 +27,8 @@ from microos._base import limits
 from microos._base.fields import closest_name
 from microos._base.types import NodeId, client_name_suffix
 from microos._security.audit import AuditRecord
+from microos._security.policy import COMMAND, CompiledPolicy, EnforcementMode, Rule
 from microos.errors import MicroosError, UnauthorizedError
-
-EnforcementMode = Literal["off", "permissive", "enforce"]
-"""`off` ignores the rules, `permissive` logs violations, and `enforce` denies the requests."""
-
-OPERATIONS = tuple(
-    f"{package}.{operation}"
-    for package in ("config", "db", "event", "kv", "lock", "task")
-    for operation in ("read", "write")
-)
-"""The data operations that rules can cover."""
-
-COMMAND = "microos."
-"""The resource prefix of admin operations."""
-
-ANYONE = ""
-"""The scope of a rule that applies to anyone, including unauthenticated callers."""
-
-ANY_ACCOUNT = "*"
-"""The scope of a rule that applies to every authenticated account."""
 
 ADMIN = "microos:admin"
 """The scope that grants every admin operation."""
@@ -168,39 +130,6 @@ class Identity(msgspec.Struct, frozen=True):
         return f"<Identity {self.name}: {' '.join(sorted(self.scopes)) or 'no scopes'}>"
 
 
-class Rule(msgspec.Struct, frozen=True, array_like=True):
-    """An authorization rule, which allows or denies access to the resources that match a pattern.
-
-    Example:
-        >>> rule = microos.auth.Rule("kv.write/carts", allow=True, scope="shop", source="web")
-        >>> print(rule)
-        rule 0 allows kv.write/carts to the scope 'shop' from web
-    """
-
-    resource: str
-    """A resource name or pattern, in which `*` matches any characters except `/`."""
-    allow: bool
-    """Whether matching requests are allowed or denied."""
-    scope: str = ANY_ACCOUNT
-    """The scope that an account must have for the rule to apply. `*` matches every account, and an
-    empty string matches anyone, including unauthenticated callers.
-    """
-    source: str = "*"
-    """The name or pattern of the calling service. Admin operations have no calling service."""
-    priority: int = 0
-    """The rule's priority. The highest-priority match wins, and deny overrides allow on a tie."""
-    number: int = 0
-    """The number that identifies the rule in admin commands, assigned by the cluster."""
-
-    def __str__(self) -> str:
-        who = {ANYONE: "anyone", ANY_ACCOUNT: "every account"}.get(self.scope)
-        return (
-            f"rule {self.number} {'allows' if self.allow else 'denies'} {self.resource} to "
-            f"{who or f'the scope {self.scope!r}'}"
-            + (f" from {self.source}" if self.source != "*" else "")
-        )
-
-
 class AuditContext(msgspec.Struct, frozen=True, array_like=True):
     """The time, author and originating node of a change, for the audit log."""
 
@@ -214,25 +143,6 @@ class AuditContext(msgspec.Struct, frozen=True, array_like=True):
     def record(self, revision: int, action: str, target: str, details: str) -> AuditRecord:
         """Build the audit record for a change made in this context."""
         return AuditRecord(self.time / 1000, self.by, self.node, action, target, details, revision)
-
-
-class Decision(msgspec.Struct, frozen=True):
-    """The result of evaluating the authorization policy for one request.
-
-    Example:
-        >>> rule = microos.auth.Rule("orders.*", allow=False, number=7)
-        >>> decision = microos.auth.Decision(False, str(rule), rule)
-        >>> if not decision.allowed:
-        ...     print(decision.reason)
-        rule 7 denies orders.* to every account
-    """
-
-    allowed: bool
-    """Whether the request is allowed."""
-    reason: str
-    """A human-readable explanation, such as a description of the deciding rule."""
-    rule: Rule | None = None
-    """The deciding rule, or None if no rule matched."""
 
 
 class AccessDenied(msgspec.Struct, frozen=True):
@@ -250,159 +160,6 @@ class AccessDenied(msgspec.Struct, frozen=True):
     """Why the policy denies the request."""
     enforced: bool
     """Whether the request was actually denied, rather than only counted."""
-
-
-_SUCCESSORS = {
-    "microos.config.audit": "microos.config.history",
-    "microos.event.retry_one": "microos.event.retry",
-}
-"""For each removed operation, the one that has taken over its job."""
-
-
-def _resource_pattern(rule: Rule) -> str:
-    """Return the resources that a rule covers. Removing an operation must not lift a denial."""
-    return rule.resource if rule.allow else _SUCCESSORS.get(rule.resource, rule.resource)
-
-
-class CompiledPolicy:
-    """A set of rules, compiled for fast evaluation. Immutable apart from its caches."""
-
-    def __init__(self, rules: Iterable[Rule] = ()) -> None:
-        self.rules = tuple(
-            sorted(rules, key=lambda rule: (-rule.priority, rule.allow, rule.number))
-        )
-        """The rules in order of precedence: the first match wins."""
-        self._patterns = [
-            (_pattern(_resource_pattern(rule)), _pattern(rule.source)) for rule in self.rules
-        ]
-        resources = [rule.resource.partition("/") for rule in self.rules]
-        self._data = [_pattern(operation) for operation in {r[0]: None for r in resources if r[1]}]
-        """Patterns for the data operations that at least one rule covers."""
-        names = {name.startswith(COMMAND) for name, slash, _ in resources if not slash}
-        self._has_calls, self._has_commands = False in names, True in names
-        self._matching: dict[tuple[str, str], tuple[bool, tuple[Rule, ...]]] = {}
-        self._decisions: dict[tuple[object, ...], Decision] = {}
-
-    def decide(
-        self,
-        resource: str,
-        source: str,
-        scopes: frozenset[str] | None,
-        *,
-        held: frozenset[str] = frozenset(),
-        scope: str | None = None,
-        public: bool = False,
-    ) -> Decision:
-        """Evaluate the rules for a request. A cached decision takes 0.3 µs.
-
-        Args:
-            scopes: The token's scopes, or None if there is no token.
-            held: All of the account's scopes, which deny rules match against.
-            scope: The scope that the endpoint declares.
-            public: Whether the endpoint is declared public.
-        """
-        request = (resource, source, scopes, held, scope, public)
-        decision = self._decisions.get(request)
-        if decision is None:
-            if len(self._decisions) >= limits.DECISIONS_MAX:
-                self._decisions.clear()
-            decision = self._decisions[request] = self._decide(*request)
-        return decision
-
-    def _decide(
-        self,
-        resource: str,
-        source: str,
-        scopes: frozenset[str] | None,
-        held: frozenset[str],
-        scope: str | None,
-        public: bool,
-    ) -> Decision:
-        has_rules, matching = self._rules_for(resource, source)
-        for rule in matching:
-            if rule.scope == ANYONE or (
-                scopes is not None
-                and (
-                    rule.scope == ANY_ACCOUNT
-                    or rule.scope in scopes
-                    or (not rule.allow and rule.scope in held)
-                )
-            ):
-                return Decision(rule.allow, str(rule), rule)
-        if public or scope is not None:
-            return Decision(True, "no rule matches, and the endpoint's declaration permits access")
-        if not has_rules:
-            return Decision(True, "no rule covers this operation")
-        if scopes is None and any(rule.allow for rule in matching):
-            return Decision(False, "no rule allows unauthenticated access")
-        return Decision(False, "no rule allows this operation")
-
-    def may_allow(self, resource: str, source: str) -> bool:
-        """Return whether the rules would allow this request for at least one account."""
-        has_rules, matching = self._rules_for(resource, source)
-        for rule in matching:
-            if rule.allow or rule.scope == ANYONE:
-                return rule.allow
-        return not has_rules
-
-    def allowed_names(self, operation: str, source: str) -> list[str]:
-        """Return the name patterns of the rules that allow a data operation to a service."""
-        names = []
-        for rule, (_, sender) in zip(self.rules, self._patterns, strict=True):
-            covered, slash, name = rule.resource.partition("/")
-            is_relevant = rule.allow and slash and sender.fullmatch(source)
-            if is_relevant and _pattern(covered).fullmatch(operation):
-                names.append(name)
-        return names
-
-    def _rules_for(self, resource: str, source: str) -> tuple[bool, tuple[Rule, ...]]:
-        """Return whether any rule covers this kind of operation, plus the matching rules."""
-        known = self._matching.get((resource, source))
-        if known is not None:
-            return known
-        if len(self._matching) >= limits.DECISIONS_MAX:
-            self._matching.clear()
-        operation, slash, _ = resource.partition("/")
-        if slash:
-            has_rules = any(pattern.fullmatch(operation) for pattern in self._data)
-        else:
-            is_command = resource.startswith(COMMAND)
-            has_rules = self._has_calls or (is_command and self._has_commands)
-        matching = tuple(
-            rule
-            for rule, (what, sender) in zip(self.rules, self._patterns, strict=True)
-            if what.fullmatch(resource) and sender.fullmatch(source)
-        )
-        found = self._matching[resource, source] = (has_rules, matching)
-        return found
-
-
-def _pattern(text: str) -> re.Pattern[str]:
-    """Compile a pattern in which `*` matches any characters except `/`."""
-    first, *others = map(re.escape, text.split("*"))
-    if not others:
-        return re.compile(first)
-    # The earliest match of each inner part leaves the most room for the rest, so the atomic groups
-    # lose nothing. Without them, every `*` would multiply the time that a crafted name takes.
-    inner = "".join(f"(?>[^/]*?{part})" for part in others[:-1])
-    return re.compile(f"{first}{inner}[^/]*{others[-1]}")
-
-
-def check_resource(pattern: str) -> None:
-    """Raise `ValueError` unless `pattern` is a valid resource for a rule."""
-    operation, slash, name = pattern.partition("/")
-    known = slash and any(_pattern(operation).fullmatch(each) for each in OPERATIONS)
-    is_named = slash or "." in operation or "*" in operation
-    if not is_named or (slash and not (name and known)):
-        raise ValueError(
-            f"invalid resource {pattern!r}: expected SERVICE.ENDPOINT or OPERATION/NAME, where "
-            f"OPERATION is one of {', '.join(OPERATIONS)}"
-        )
-    if operation.startswith("config.") and "." in name:
-        raise ValueError(
-            f"rules apply to entire documents, but {name!r} is a field; use "
-            f"{operation}/{name.partition('.')[0]} instead"
-        )
 
 
 def check_scope_name(scope: str) -> None:
@@ -472,6 +229,11 @@ class Actor(msgspec.Struct, frozen=True):
         client must not escape the rules for its service by pretending to run one.
         """
         return (self.source, "") if self.is_delegated else (self.source,)
+
+    @property
+    def always_needs_scope(self) -> bool:
+        """Whether admin operations require their scope of this caller in every policy mode."""
+        return bool(self.client) or self.kind in ("http", "console")
 
     @property
     def is_command(self) -> bool:
@@ -633,6 +395,94 @@ class TokenAuthority:
         return ""
 
 
+class _Denial(NamedTuple):
+    """A request that lacks a scope or that the rules don't allow."""
+
+    resource: str
+    source: str
+    identity: Identity | None
+    reason: str
+    is_enforced: bool
+    token_error: str = ""
+    missing_scope: str | None = None
+    """The scope that the account lacks, or None if a rule denied the request."""
+
+    @staticmethod
+    def for_scope(
+        resource: str,
+        source: str,
+        identity: Identity | None,
+        scope: str,
+        token_error: str,
+        *,
+        is_enforced: bool = True,
+    ) -> _Denial:
+        reason = f"the scope {scope!r} is required"
+        return _Denial(resource, source, identity, reason, is_enforced, token_error, scope)
+
+    @property
+    def account(self) -> str:
+        return "" if self.identity is None else self.identity.name
+
+    def event(self) -> AccessDenied:
+        reason = self.token_error or self.reason
+        return AccessDenied(self.resource, self.account, self.source, reason, self.is_enforced)
+
+    def error(self) -> UnauthorizedError:
+        """Return an error that tells the caller how to get access."""
+        if self._needs_token():
+            return self._unauthenticated_error()
+        if self.account:
+            who = f"the account {self.account!r}"
+        elif self.source:
+            who = f"the service {self.source!r}"
+        else:
+            who = "an application without a service"
+        if self.missing_scope is not None:
+            return UnauthorizedError(
+                f"{self.resource}: {who} is not authorized: the token lacks the required scope "
+                f"{self.missing_scope!r}; ask an administrator to grant it"
+            )
+        return UnauthorizedError(
+            f"{self.resource}: {who} is not authorized to perform this operation; ask an "
+            f"administrator to grant access (`{self._diagnostic_command()}`)"
+        )
+
+    def _needs_token(self) -> bool:
+        """Return whether the remedy is to authenticate, rather than to be granted access."""
+        if self.identity is not None:
+            return False
+        # An application's data operations can be allowed by its service alone, without an account.
+        acting = actor.get()
+        is_command = acting is not None and acting.is_command
+        is_data_operation = "/" in self.resource
+        return is_command or bool(self.token_error) or not is_data_operation
+
+    def _unauthenticated_error(self) -> UnauthorizedError:
+        problem = self.token_error or "a token is required, but none was sent"
+        remedy = "obtain a token with `microos token issue ACCOUNT`"
+        if self.source:
+            verb = "check" if self.token_error else "set"
+            remedy = (
+                f"{verb} auth.client_id and auth.client_secret for the service {self.source!r}, "
+                f"or {remedy}"
+            )
+        return UnauthorizedError(
+            f"{self.resource}: {problem}; {remedy}", reason="unauthenticated", refused=self.resource
+        )
+
+    def _diagnostic_command(self) -> str:
+        # `policy explain` looks up an account's scopes, which an external subject doesn't have.
+        if self.account.startswith(EXTERNAL_PREFIX):
+            return "microos policy list"
+        command = f"microos policy explain {self.resource}"
+        if self.account:
+            command += f" --account {self.account}"
+        if self.source:
+            command += f" --source {self.source}"
+        return command
+
+
 class Authorizer:
     """Authorizes requests from other nodes and from this node's own application.
 
@@ -700,7 +550,8 @@ class Authorizer:
         if rules == self._rules and mode == self.mode:
             return
         if rules != self._rules:
-            self._rules, self.policy = rules, CompiledPolicy(rules)
+            self.policy = CompiledPolicy(rules)
+            self._rules = rules
         self.mode = mode
         self.guards_data = mode != "off" and any("/" in rule.resource for rule in rules)
         self.admitted = {}  # Not cleared, because another thread may be about to add an entry.
@@ -720,7 +571,7 @@ class Authorizer:
         """Raise `UnauthorizedError` unless the current actor may perform a data operation.
 
         Args:
-            operation: One of `OPERATIONS`, such as `kv.read`.
+            operation: One of `policy.OPERATIONS`, such as `kv.read`.
         """
         acting = actor.get()
         if name.startswith(RESERVED_PREFIXES):
@@ -743,49 +594,68 @@ class Authorizer:
             operation: The operation's name in the policy, such as `account.create`.
             scope: The scope that it requires.
         """
-        self._require_scope(operation, scope, self._deny)
+        denial = self._scope_denial(operation, scope)
+        if denial is not None:
+            self._deny(denial)
 
     def has_scope(self, operation: str, scope: str) -> bool:
         """Like `require_scope`, but for optional parts of a result, so nothing is recorded."""
-        denials: list[bool] = []
-        self._require_scope(
-            operation, scope, lambda *_, is_enforced=True: denials.append(is_enforced)
-        )
-        return not any(denials)
+        denial = self._scope_denial(operation, scope)
+        return denial is None or not denial.is_enforced
 
-    def _require_scope(self, operation: str, scope: str, deny: Callable[..., None]) -> None:
+    def _scope_denial(self, operation: str, scope: str) -> _Denial | None:
+        """Return why the current actor may not perform an admin operation, or None if it may."""
         who = actor.get() or Actor(self.own, self.source, kind="application")
-        identity, token_error = who.identity, who.token_error
-        is_unconditional = bool(who.client) or who.kind in ("http", "console")
-        if who.kind == "exempt" or (self.mode == "off" and not is_unconditional):
-            return
-        if who.kind == "application" and not (
-            who.source or identity or token_error or (self.has_account and actor.get() is None)
-        ):
-            return  # A trusted process with neither a service nor an account is an operator's tool.
-        if self.has_enabled_enforcement and actor.get() is None:
-            return
+        if self._is_exempt_from_scopes(who):
+            return None
+
+        identity = who.identity
+        token_error = who.token_error
         if identity is not None and identity.audience:
             # The service that received this token could otherwise replay it against the cluster.
             audience = ", ".join(sorted(identity.audience))
-            identity, token_error = None, f"the token is restricted to calls to {audience}"
-        scopes, held = (None, frozenset()) if identity is None else (identity.scopes, identity.held)
+            token_error = f"the token is restricted to calls to {audience}"
+            identity = None
+        scopes = None if identity is None else identity.scopes
         if scopes and ADMIN in scopes and operation in _POLICY_EDITS:
-            return  # No rule can lock an administrator out of the policy.
-        resource, is_enforced = COMMAND + operation, self.mode == "enforce"
-        granted = (ADMIN_READ,) if who.kind == "console" else scopes or ()
+            return None  # No rule can lock an administrator out of the policy.
+
+        # First, the caller needs the operation's scope, or a more general one.
+        resource = COMMAND + operation
+        granted: Collection[str] = scopes or ()
+        if who.kind == "console":
+            granted = (ADMIN_READ,)
         if command_scope(scope, granted) not in granted:
-            reason, is_enforced = (
-                f"the scope {scope!r} is required",
-                is_enforced or is_unconditional,
+            is_enforced = self.mode == "enforce" or who.always_needs_scope
+            return _Denial.for_scope(
+                resource, who.source, identity, scope, token_error, is_enforced=is_enforced
             )
-            deny(
-                resource, who.source, identity, reason, token_error, scope, is_enforced=is_enforced
-            )
-        elif self.mode != "off":
-            decision = self.policy.decide(resource, who.source, scopes, held=held, scope=scope)
-            if not decision.allowed:
-                deny(resource, who.source, identity, decision.reason, "", is_enforced=is_enforced)
+
+        # Second, the rules can still deny what the scope grants.
+        if self.mode == "off":
+            return None
+        held = frozenset() if identity is None else identity.held
+        decision = self.policy.decide(resource, who.source, scopes, held=held, scope=scope)
+        if decision.allowed:
+            return None
+        is_enforced = self.mode == "enforce"
+        return _Denial(resource, who.source, identity, decision.reason, is_enforced)
+
+    def _is_exempt_from_scopes(self, who: Actor) -> bool:
+        """Return whether a caller may perform any admin operation; see `ActorKind`."""
+        if who.kind == "exempt":
+            return True
+        if self.mode == "off" and not who.always_needs_scope:
+            return True
+        is_this_process = actor.get() is None
+        if is_this_process and self.has_enabled_enforcement:
+            return True
+        if who.kind != "application":
+            return False
+        # A trusted process with neither a service nor an account is an operator's tool. An account
+        # counts even without a valid token, or a failed login would grant every operation.
+        has_account = who.identity or who.token_error or (is_this_process and self.has_account)
+        return not (who.source or has_account)
 
     def exempt(self) -> AbstractContextManager[None]:
         """Waive the scopes of admin operations in the `with` block. Data rules still apply."""
@@ -837,7 +707,8 @@ class Authorizer:
         if not self.guards_data or self.mode != "enforce":
             return True
         identity = who.identity
-        scopes, held = (None, frozenset()) if identity is None else (identity.scopes, identity.held)
+        scopes = None if identity is None else identity.scopes
+        held = frozenset() if identity is None else identity.held
         return all(
             self.policy.decide(f"{operation}/{name}", source, scopes, held=held).allowed
             for source in who.sources
@@ -914,7 +785,11 @@ class Authorizer:
         token_error = ""
         if token and (identity is None or not recipient.accepts(identity)):
             identity, token_error = await in_node(self.identify(token, recipient))
-        admitted, is_known = self.admitted, self.is_known
+
+        # Read these before deciding. If the node's thread replaces the policy in the meantime, our
+        # outdated decision then goes into the cache that it has discarded.
+        admitted = self.admitted
+        is_known = self.is_known
         is_allowed = self.check(
             endpoint, source, identity, scope=scope, public=public, token_error=token_error
         )
@@ -944,9 +819,8 @@ class Authorizer:
         """
         scopes = None if identity is None else identity.scopes
         if scope is not None and (scopes is None or scope not in scopes):
-            self._deny(
-                resource, source, identity, f"the scope {scope!r} is required", token_error, scope
-            )
+            # A declared scope is required in every mode, whatever the rules say.
+            self._deny(_Denial.for_scope(resource, source, identity, scope, token_error))
         if self.mode == "off":
             return True
         held = frozenset() if identity is None else identity.held
@@ -955,59 +829,15 @@ class Authorizer:
         )
         if not decision.allowed:
             is_enforced = self.mode == "enforce"
-            self._deny(
-                resource, source, identity, decision.reason, token_error, is_enforced=is_enforced
-            )
+            denial = _Denial(resource, source, identity, decision.reason, is_enforced, token_error)
+            self._deny(denial)
         return decision.allowed
 
-    def _deny(
-        self,
-        resource: str,
-        source: str,
-        identity: Identity | None,
-        reason: str,
-        token_error: str,
-        scope: str | None = None,
-        *,
-        is_enforced: bool = True,
-    ) -> None:
-        """Report a denial and, if it is enforced, raise an error that explains how to get access.
-
-        Args:
-            scope: The scope that the account lacks, or None if a rule denied the request.
-        """
-        name = "" if identity is None else identity.name
-        self._observe(AccessDenied(resource, name, source, token_error or reason, is_enforced))
-        if not is_enforced:
-            return
-        acting = actor.get()
-        is_command = acting is not None and acting.is_command
-        is_application = "/" in resource and not is_command and not token_error
-        if identity is None and not is_application:
-            verb = "check" if token_error else "set"
-            setting = (
-                f"{verb} auth.client_id and auth.client_secret for the service {source!r}, or "
-            )
-            raise UnauthorizedError(
-                f"{resource}: {token_error or 'a token is required, but none was sent'}; "
-                f"{setting * bool(source)}obtain a token with `microos token issue ACCOUNT`",
-                reason="unauthenticated",
-                refused=resource,
-            )
-        service = f"the service {source!r}" if source else "an application without a service"
-        who = f"the account {name!r}" if name else service
-        if scope is not None:
-            raise UnauthorizedError(
-                f"{resource}: {who} is not authorized: the token lacks the required scope "
-                f"{scope!r}; ask an administrator to grant it"
-            )
-        options = f" --account {name}" * bool(name) + f" --source {source}" * bool(source)
-        # `policy explain` looks up an account's scopes, which an external subject doesn't have.
-        command = "list" if name.startswith(EXTERNAL_PREFIX) else f"explain {resource}{options}"
-        raise UnauthorizedError(
-            f"{resource}: {who} is not authorized to perform this operation; ask an administrator "
-            f"to grant access (`microos policy {command}`)"
-        )
+    def _deny(self, denial: _Denial) -> None:
+        """Report a denial, and raise `UnauthorizedError` if it is enforced."""
+        self._observe(denial.event())
+        if denial.is_enforced:
+            raise denial.error()
 
     @staticmethod
     def is_token_rejection(endpoint: str, error: MicroosError) -> bool:

@@ -109,6 +109,7 @@ class AuditTrail:
 
     def tail(self, count: int) -> AuditSnapshot:
         """Return a snapshot of only the latest `count` records."""
+        # Take one record more, because its hash is where the shorter chain starts.
         entries = [*islice(reversed(self._entries), count + 1)]
         start = entries.pop().digest if len(entries) > count else self._start
         return AuditSnapshot(start, tuple(reversed(entries)))

@@ -27,12 +27,17 @@ def parse_grant(text: str) -> ScopeGrant:
     """Parse a grant, or raise `ValueError` if it is malformed."""
     head, _, tail = text.partition(" if ")
     scopes = tuple(head.split())
+    conditions = []
     parts = re.split(r" and (?=[^\s=]+=)", tail)
-    matches = [match for part in parts if (match := re.fullmatch(r"([^\s=]+)=(\S.*)", part))]
-    if not scopes or not all(map(SCOPE.fullmatch, scopes)) or len(matches) < len(parts):
+    for part in parts:
+        if match := re.fullmatch(r"([^\s=]+)=(\S.*)", part):
+            claim, value = match.groups()
+            conditions.append((claim, value.rstrip()))
+    has_valid_scopes = bool(scopes) and all(map(SCOPE.fullmatch, scopes))
+    if not has_valid_scopes or len(conditions) < len(parts):
         raise ValueError(
             f"expected `SCOPE if CLAIM=VALUE`, such as 'orders:read if groups=sales', got {text!r}"
         )
     for scope in scopes:
         check_scope_name(scope)
-    return ScopeGrant(scopes, tuple((match[1], match[2].rstrip()) for match in matches))
+    return ScopeGrant(scopes, tuple(conditions))

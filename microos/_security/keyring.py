@@ -200,6 +200,7 @@ class Keyring:
             payload: bytes = cipher.decrypt(_nonce(counter), ciphertext, head)
         except self._invalid:
             raise DecryptionError(f"the datagram failed authentication with key {key}") from None
+        # Cache the subkey only now, or forged packets could evict those of real senders.
         self._remember((key, sender), cipher)
         return payload
 
@@ -228,7 +229,8 @@ class Keyring:
             DecryptionError: If no key has the value's key ID (`unknown_key`), the value was altered
                 or has another context (`forged`), or a revoked member knows the key (`exposed`).
         """
-        key, nonce = ciphertext[0] if ciphertext else 0, ciphertext[1:13]
+        key = ciphertext[0] if ciphertext else 0  # No key has the ID 0.
+        nonce = ciphertext[1:13]
         if key not in self._keys:
             raise DecryptionError(f"key {key} is not in {self!r}", reason="unknown_key")
         try:
@@ -249,9 +251,9 @@ class Keyring:
         return {id: self._derive(key, b"microos ca 1") for id, key in self._keys.items()}
 
     def _cipher_of(self, key: int, sender: BootId) -> Any:
-        known = self._ciphers.get((key, sender))
-        if known is not None:
-            return known
+        cached = self._ciphers.get((key, sender))
+        if cached is not None:
+            return cached
         info = b"microos gossip 1" + sender.to_bytes(8, "big")
         return self._cipher(self._derive(self._keys[key], info))
 
@@ -300,33 +302,37 @@ class ReplayWindows:
         assert 0 <= recent < limits.REPLAY_WINDOW
         if sender not in self._windows and len(self._windows) >= limits.SENDERS_MAX:
             del self._windows[next(iter(self._windows))]
-        self._windows[sender] = (counter, _WINDOW_MASK >> recent + 1 << recent + 1 | 1)
+        # Mark `counter` itself as accepted, and everything before the `recent` counters below it.
+        too_old = (_WINDOW_MASK >> (recent + 1)) << (recent + 1)
+        self._windows[sender] = (counter, too_old | 1)
 
     def is_new(self, sender: BootId, counter: int) -> bool:
         """Record an authenticated packet. Return False if it is a replay or below the window.
 
         `begin` must have been called for the sender.
         """
-        top, taken = self._windows[sender]
-        age = top - counter
-        if age >= limits.REPLAY_WINDOW or (age >= 0 and taken >> age & 1):
-            return False
-        if age >= 0:
-            self._windows[sender] = (top, taken | 1 << age)
-        else:
-            # Clear the bitmap if the counter jumps past the window, because an arbitrarily large
-            # shift could exhaust memory.
-            retained = taken << -age if -age < limits.REPLAY_WINDOW else 0
-            # Reinsert at the end, so that active senders are evicted last.
-            self._windows.pop(sender, None)
-            self._windows[sender] = (counter, retained & _WINDOW_MASK | 1)
+        top, accepted = self._windows[sender]
+        if counter <= top:
+            age = top - counter
+            if age >= limits.REPLAY_WINDOW or accepted & (1 << age):
+                return False
+            self._windows[sender] = (top, accepted | (1 << age))
+            return True
+
+        # Clear the bitmap if the counter jumps past the window, because an arbitrarily large shift
+        # could exhaust memory.
+        advance = counter - top
+        retained = (accepted << advance) & _WINDOW_MASK if advance < limits.REPLAY_WINDOW else 0
+        # Reinsert at the end, so that active senders are evicted last.
+        del self._windows[sender]
+        self._windows[sender] = (counter, retained | 1)
         return True
 
     def check(self) -> None:
         """Assert all invariants."""
         assert len(self._windows) <= limits.SENDERS_MAX
-        for _, taken in self._windows.values():
-            assert 0 < taken <= _WINDOW_MASK
+        for _, accepted in self._windows.values():
+            assert 0 < accepted <= _WINDOW_MASK
 
 
 _WINDOW_MASK = (1 << limits.REPLAY_WINDOW) - 1

@@ -137,16 +137,17 @@ def _stored_keys(directories: Sequence[Path], name: str) -> Iterator[bytes]:
     for directory in directories:
         # Any one directory is enough. If none is usable, the node logs it (`is_shared`).
         with suppress(OSError):
-            if key := _read_key(directory / name) or _create_key(directory / name):
+            key = _read_key(directory / name) or _create_key(directory / name)
+            if key:
                 yield key
 
 
 def runtime_directories() -> list[Path]:
     """Return where the user's private directories belong, the most widely shared one first."""
-    found = [directory / f"microos-{os.geteuid()}" for directory in temporary_directories()]
+    directories = [parent / f"microos-{os.geteuid()}" for parent in temporary_directories()]
     if runtime := os.environ.get("XDG_RUNTIME_DIR"):
-        found.append(Path(runtime, "microos"))
-    return [directory.absolute() for directory in found]
+        directories.append(Path(runtime, "microos"))
+    return [directory.absolute() for directory in directories]
 
 
 def make_private(directory: Path) -> bool:
@@ -159,14 +160,14 @@ def make_private(directory: Path) -> bool:
 def is_private(directory: Path) -> bool:
     """Return whether a directory exists, and only this user can access it."""
     try:
-        found = directory.lstat()
+        status = directory.lstat()
     except OSError:
         return False
-    return stat.S_ISDIR(found.st_mode) and _is_ours_alone(found)
+    return stat.S_ISDIR(status.st_mode) and _is_ours_alone(status)
 
 
-def _is_ours_alone(found: os.stat_result) -> bool:
-    return found.st_uid == os.geteuid() and not found.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+def _is_ours_alone(status: os.stat_result) -> bool:
+    return status.st_uid == os.geteuid() and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
 
 def _is_own_data_dir(directory: Path) -> bool:

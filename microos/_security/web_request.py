@@ -118,12 +118,14 @@ def is_trusted_proxy(host: str, trusted_proxies: Sequence[str]) -> bool:
 
 def peer_of(scope: WebRequest) -> str:
     """Return the address that the ASGI server reports for a request's sender."""
-    client, server = scope.get("client"), scope.get("server")
+    client = scope.get("client")  # ASGI defines both `client` and `server` as (host, port).
     if client and client[0]:
         return str(client[0])
     # A TCP client can hide its address by resetting the connection early, which mustn't make it a
     # local proxy.
-    return "unknown" if server and server[1] is not None else "127.0.0.1"
+    server = scope.get("server")
+    is_tcp = server and server[1] is not None
+    return "unknown" if is_tcp else "127.0.0.1"
 
 
 def _without_port(hop: str) -> str:

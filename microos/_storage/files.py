@@ -123,15 +123,12 @@ async def read_small(disk: Disk, name: str) -> bytes | None:
     """
     with wrap_os_errors(name):
         try:
+            # The extra byte makes a file that is too long fail the check below.
             data = await read_file(disk, name, HEAD_SIZE + SMALL_MAX + 1)
         except FileNotFoundError:
             return None
     content = data[HEAD_SIZE:]
-    if (
-        len(data) < HEAD_SIZE
-        or data[: _HEAD.size] != _HEAD.pack(MAGIC, len(content))
-        or data[_HEAD.size : HEAD_SIZE] != _CRC.pack(_checksum(content))
-    ):
+    if data[:HEAD_SIZE] != _header_for(content):
         raise CorruptionError(
             f"the file {name} ({len(data)} bytes) is corrupt (checksum mismatch); restore the "
             "file, or use an empty data directory to start as a new node",
@@ -150,7 +147,9 @@ async def read_file(disk: Disk, name: str, size_max: int | None = None) -> bytes
     """
     file = await disk.open(name)
     try:
-        return await file.read(0, await file.size() if size_max is None else size_max)
+        if size_max is None:
+            size_max = await file.size()
+        return await file.read(0, size_max)
     finally:
         await file.close()
 
@@ -165,7 +164,7 @@ async def write_small(disk: Disk, name: str, content: bytes) -> None:
         StorageError: With reason `full` or `failed`. The old file is unchanged.
     """
     assert len(content) <= SMALL_MAX
-    data = _HEAD.pack(MAGIC, len(content)) + _CRC.pack(_checksum(content)) + content
+    data = _header_for(content) + content
     with wrap_os_errors(name):
         await replace_file(disk, name, [data])
 
@@ -196,7 +195,7 @@ async def write_temporary(
     try:
         file = await disk.open(name + TEMPORARY_SUFFIX, create=True)
         try:
-            await file.resize(0)
+            await file.resize(0)  # A crash may have left an earlier temporary file behind.
             if allocated:
                 await file.resize(allocated, allocate=True)
             offset = 0
@@ -225,6 +224,7 @@ async def quarantine(disk: Disk) -> int:
         StorageError: With reason `full` or `failed`.
     """
     number = await _quarantine_number(disk)
+    # The marker comes first. Otherwise, a crash could leave the old identity with an empty log.
     await write_small(disk, QUARANTINE, encode(number))
     with wrap_os_errors(QUARANTINE):
         for name in await disk.names():
@@ -241,14 +241,16 @@ async def is_quarantined(disk: Disk) -> bool:
 
 
 async def _quarantine_number(disk: Disk) -> int:
+    """Return the number of the interrupted quarantine, or else the next unused number."""
     with suppress(CorruptionError, RemoteProtocolError):
         saved = await read_small(disk, QUARANTINE)
         if saved is not None:
             return _decode_number(saved)
     with wrap_os_errors(QUARANTINE):
         names = await disk.names()
-    taken = [name.split("-")[1] for name in names if name.startswith(f"{QUARANTINE}-")]
-    return 1 + max((int(n) for n in taken if n.isascii() and n.isdigit()), default=0)
+    parts = [name.split("-")[1] for name in names if name.startswith(f"{QUARANTINE}-")]
+    numbers = [int(part) for part in parts if part.isascii() and part.isdigit()]
+    return max(numbers, default=0) + 1
 
 
 @contextmanager
@@ -291,5 +293,7 @@ def storage_error(error: OSError, what: str) -> StorageError:
     )
 
 
-def _checksum(content: bytes) -> int:
-    return crc32(content, crc32(_HEAD.pack(MAGIC, len(content))))
+def _header_for(content: bytes) -> bytes:
+    """Return the magic number, length and checksum that precede `content` in a small file."""
+    head = _HEAD.pack(MAGIC, len(content))
+    return head + _CRC.pack(crc32(content, crc32(head)))

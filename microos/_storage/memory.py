@@ -39,6 +39,9 @@ from microos.errors import StorageError
 
 SECTOR = 512
 
+_FATES = ("lost", "kept", "truncated", "holes", "extended")
+"""What a power loss can do to an unsynced write. The last two lose some of its sectors."""
+
 
 class _WriteOp(msgspec.Struct, frozen=True):
     offset: int
@@ -181,20 +184,21 @@ class MemoryHandle:
         return MemoryFile(self, name, inode)
 
     async def rename(self, old: str, new: str) -> None:
-        self._change(await self._begin_operation("rename", old), old, _RenameOp(old, new))
+        memory_disk = await self._begin_operation("rename", old)
+        self._change(memory_disk, old, _RenameOp(old, new))
 
     async def remove(self, name: str) -> None:
-        self._change(await self._begin_operation("remove", name), name, _RemoveOp(name))
+        memory_disk = await self._begin_operation("remove", name)
+        self._change(memory_disk, name, _RemoveOp(name))
 
     async def names(self) -> Sequence[str]:
-        return sorted((await self._begin_operation("names", ""))._names)
+        memory_disk = await self._begin_operation("names", "")
+        return sorted(memory_disk._names)
 
     async def space(self) -> tuple[float, float]:
         memory_disk = await self._begin_operation("space", "")
-        return (
-            0 if memory_disk.full else memory_disk.capacity - memory_disk.used,
-            memory_disk.capacity,
-        )
+        free = 0 if memory_disk.full else memory_disk.capacity - memory_disk.used
+        return free, memory_disk.capacity
 
     async def sync(self) -> None:
         memory_disk = await self._begin_operation("syncdir", "")
@@ -302,7 +306,8 @@ class _SparseBytes:
 
     def copy(self) -> _SparseBytes:
         copy = _SparseBytes()
-        copy._data, copy._size = bytearray(self._data), self._size
+        copy._data = bytearray(self._data)
+        copy._size = self._size
         return copy
 
     def read(self, offset: int, size: int) -> bytes:
@@ -351,8 +356,8 @@ class _Inode:
         if random.random() < 0.5:
             random.shuffle(changes)
         for change in changes:
-            for left in _after_power_loss(change, random):
-                self.durable.apply(left)
+            for surviving in _after_power_loss(change, random):
+                self.durable.apply(surviving)
         self.unsynced.clear()
         self.sync_failed.clear()
         self.seen = self.durable.copy()
@@ -374,21 +379,25 @@ def _after_power_loss(
     change: _WriteOp | _ResizeOp, random: RandomSource
 ) -> list[_WriteOp | _ResizeOp]:
     """Return the parts of an unsynced change that remain after power loss."""
-    outcome = random.randrange(5)
-    match change:
-        case _ResizeOp():
-            return [change] if outcome % 2 else []
-        case _WriteOp(offset=offset, data=data):
-            if outcome == 0:
-                return []
-            if outcome == 1:
-                return [change]
-            if outcome == 2:
-                return [_WriteOp(offset, data[: random.randrange(len(data) + 1)])]
-            sectors = _sectors(offset, data)
-            retained: list[_WriteOp | _ResizeOp] = [s for s in sectors if random.random() < 0.5]
-            # The new file size may have been persisted even though the data was lost.
-            return [_WriteOp(offset + len(data), b""), *retained] if outcome == 4 else retained
+    fate = _FATES[random.randrange(len(_FATES))]
+    if isinstance(change, _ResizeOp):
+        # A resize is atomic, so each of the fates either keeps it or loses it.
+        return [change] if fate in ("kept", "holes") else []
+    if fate == "lost":
+        return []
+    if fate == "kept":
+        return [change]
+    if fate == "truncated":
+        length = random.randrange(len(change.data) + 1)
+        return [_WriteOp(change.offset, change.data[:length])]
+
+    surviving: list[_WriteOp | _ResizeOp] = []
+    if fate == "extended":
+        # The new file size may have been persisted even though the data was lost.
+        surviving.append(_WriteOp(change.offset + len(change.data), b""))
+    sectors = _sectors(change.offset, change.data)
+    surviving += [sector for sector in sectors if random.random() < 0.5]
+    return surviving
 
 
 def _sectors(offset: int, data: bytes) -> list[_WriteOp]:

@@ -45,6 +45,7 @@ Corruption that zeroes a whole sector of the last batch is indistinguishable fro
 import struct
 from collections.abc import Sequence
 from enum import IntEnum
+from itertools import pairwise
 
 import msgspec
 
@@ -168,15 +169,18 @@ def encode_batch(records: Sequence[WalRecord], number: int, salt: int) -> bytes:
     assert records
     assert number > 0
     parts: list[bytes] = []
-    for i, record in enumerate(records):
-        flags = (LAST if i == len(records) - 1 else 0) | (RESET if record.reset else 0)
+    for position, record in enumerate(records, 1):
+        flags = RESET if record.reset else 0
+        if position == len(records):
+            flags |= LAST
         parts += _encode(record, flags, number, salt)
     return b"".join(parts)
 
 
 def batch_crc(batch: bytes) -> int:
     """Return the CRC of an encoded batch's first record, which identifies the batch."""
-    return int(_HEAD.unpack_from(batch)[1])
+    _, crc, *_ = _HEAD.unpack_from(batch)
+    return int(crc)
 
 
 def read_segment(data: bytes, salt: int) -> SegmentContents:
@@ -187,18 +191,25 @@ def read_segment(data: bytes, salt: int) -> SegmentContents:
     """
     batches: list[WalBatch] = []
     records: list[WalRecord] = []
-    offset = end = HEADER_SIZE
-    while (found := _record(data, offset, salt)) is not None and found[1] == len(batches) + 1:
-        record, number, last = found
+    offset = HEADER_SIZE  # The start of the next record.
+    end = HEADER_SIZE  # The end of the last complete batch.
+    while (parsed := _record(data, offset, salt)) is not None:
+        record, number, is_last = parsed
+        if number != len(batches) + 1:
+            break
         records.append(record)
         offset += _size(len(record.payload))
-        if last:
+        if is_last:
             batches.append(WalBatch(number, end, offset, tuple(records)))
             records.clear()
             end = offset
+
+    # If only zeros follow the last valid record, the segment is intact or ends between two records
+    # of a torn batch. Anything else needs an explanation.
     used = max(end, len(data.rstrip(b"\0")))
-    torn = used <= offset or _is_torn(data, offset, used, len(batches) + 1, salt)
-    return SegmentContents(tuple(batches), end, used, None if torn else offset)
+    is_corrupt = used > offset and not _is_torn(data, offset, used, len(batches) + 1, salt)
+    corrupt_at = offset if is_corrupt else None
+    return SegmentContents(tuple(batches), end, used, corrupt_at)
 
 
 def _encode(record: WalRecord, flags: int, number: int, salt: int) -> tuple[bytes, bytes, bytes]:
@@ -233,45 +244,63 @@ def _length(data: bytes, offset: int, salt: int) -> int | None:
 
 def _number(data: bytes, offset: int) -> int:
     """Return the batch number in the header of the record at `offset`."""
-    return int(_HEAD.unpack_from(data, offset)[5])
+    *_, number = _HEAD.unpack_from(data, offset)
+    return int(number)
 
 
 def _is_torn(data: bytes, offset: int, used: int, number: int, salt: int) -> bool:
-    """Return whether the invalid record at `offset` can be explained by a torn write."""
-    # Skip over this batch's payloads, because a stored value may itself contain WAL records.
-    after = offset
-    while (length := _length(data, after, salt)) is not None and _number(data, after) == number:
-        after += _size(length)
-    for next_offset in range(after, used, 8):
-        found = _record(data, next_offset, salt)
-        if found is not None and found[1] > number:
-            # A later batch exists, so the invalid record had been fully synced and can't be a torn
-            # write.
-            return False
+    """Return whether the invalid record at `offset` can be explained by a torn write.
+
+    Args:
+        used: The offset just past the segment's last nonzero byte.
+        number: The batch that the record should belong to.
+    """
+    # A later batch is written only once this one has been synced, so this one can't be torn.
+    if _has_later_batch(data, offset, used, number, salt):
+        return False
     # An all-zero header is never valid. It can result from a second power loss while recovery was
     # zeroing out a torn write.
-    if not data[offset : offset + HEAD_SIZE].strip(b"\0"):
+    if _is_zero(data[offset : offset + HEAD_SIZE]):
         return True
+
+    # Otherwise, the write must either stop short of the record's end, or lack a whole sector.
     length = _length(data, offset, salt)
     if length is None:
-        end = offset + HEAD_SIZE
-        region = used
-    else:
-        end = region = offset + _size(length)
-    # Neither the end of the record nor anything after it was written.
-    if used < end or (length is None and used == end):
-        return True
-    starts = [offset, *range(offset - offset % SECTOR + SECTOR, region, SECTOR)]
-    ends = [*starts[1:], region]
-    return any(
-        not data[start:end_of_sector].strip(b"\0")
-        for start, end_of_sector in zip(starts, ends, strict=True)
-    )
+        # Without a valid header, the record could extend to any of the remaining data.
+        return used <= offset + HEAD_SIZE or _has_zero_sector(data, offset, used)
+    record_end = offset + _size(length)
+    return used < record_end or _has_zero_sector(data, offset, record_end)
+
+
+def _has_later_batch(data: bytes, offset: int, used: int, number: int, salt: int) -> bool:
+    """Return whether any valid record between `offset` and `used` follows batch `number`."""
+    # Skip over this batch's payloads, because a stored value may itself contain WAL records.
+    while (length := _length(data, offset, salt)) is not None:
+        if _number(data, offset) != number:
+            break
+        offset += _size(length)
+    # From here on, no length can be trusted, so try every aligned offset.
+    for candidate in range(offset, used, 8):
+        if _record(data, candidate, salt) is not None and _number(data, candidate) > number:
+            return True
+    return False
+
+
+def _has_zero_sector(data: bytes, start: int, end: int) -> bool:
+    """Return whether any disk sector holds only zeros, as far as it lies within the range."""
+    first_boundary = start - start % SECTOR + SECTOR
+    cuts = [start, *range(first_boundary, end, SECTOR), end]
+    return any(_is_zero(data[left:right]) for left, right in pairwise(cuts))
+
+
+def _is_zero(data: bytes) -> bool:
+    return not data.strip(b"\0")
 
 
 def _size(length: int) -> int:
     """Return a record's size, including its header, end marker and alignment padding."""
-    return HEAD_SIZE + length + 8 & ~7
+    # Add 1 for the end marker, and 7 to round up to a multiple of 8.
+    return (HEAD_SIZE + length + 8) & ~7
 
 
 def _head_check(length: int, kind: int, flags: int, number: int, salt: int) -> int:

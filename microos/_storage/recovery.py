@@ -89,31 +89,32 @@ def records_of(batches: Sequence[PersistBatch]) -> list[WalRecord]:
     return records
 
 
-def hard_state_of(batches: Sequence[PersistBatch], known: HardState) -> HardState:
-    """Return the hard state after `batches`, which is never older than `known`."""
+def hard_state_of(batches: Sequence[PersistBatch], initial: HardState) -> HardState:
+    """Return the hard state after `batches`, which is never older than `initial`."""
+    hard_state = initial
     for batch in batches:
         if batch.hard_state is not None:
-            known = newer(known, batch.hard_state)
-    return known
+            hard_state = newer(hard_state, batch.hard_state)
+    return hard_state
 
 
 def hard_state_record(hard_state: HardState) -> WalRecord:
     return WalRecord(RecordKind.HARD_STATE, encode(hard_state))
 
 
-def newer(known: HardState, found: HardState) -> HardState:
+def newer(current: HardState, incoming: HardState) -> HardState:
     """Merge two hard states, taking the later term with its vote, and the higher commit index.
 
     Hard states can be written out of order, because a write that failed on a full disk may be
     retried after a later write has succeeded.
     """
-    commit = max(known.commit, found.commit)
-    if found.term > known.term:
-        return HardState(found.term, found.vote, commit)
-    if found.term == known.term:
-        assert not known.vote or not found.vote or known.vote == found.vote
-        return HardState(known.term, NodeId(known.vote or found.vote), commit)
-    return HardState(known.term, known.vote, commit)
+    commit = max(current.commit, incoming.commit)
+    if incoming.term > current.term:
+        return HardState(incoming.term, incoming.vote, commit)
+    if incoming.term == current.term:
+        assert not current.vote or not incoming.vote or current.vote == incoming.vote
+        return HardState(current.term, NodeId(current.vote or incoming.vote), commit)
+    return HardState(current.term, current.vote, commit)
 
 
 def recover(segments: Mapping[str, bytes], identity: DirectoryIdentity) -> RecoveredLog:
@@ -158,27 +159,39 @@ def _read(
     Every segment has at least one batch.
     """
     names = sorted(segments)
-    previous: int | None = None
+    previous: SegmentHeader | None = None
     seal: int | None = None
     for name in names:
         header = decode_header(segments[name])
         if header is None or segment_name(header.sequence) != name:
             raise _corruption_error(name, 0, "a segment header")
         _check_owner(header, identity, name)
-        if previous is not None and header.sequence != previous + 1:
-            raise _corruption_error(segment_name(previous + 1), 0, "a segment")
-        if previous is not None and header.previous != seal:
-            raise _corruption_error(name, 56, "the CRC of the previous segment's seal")
+        if previous is not None:
+            _check_succession(previous, seal, header)
+
         contents = read_segment(segments[name], header.salt)
+        # A valid segment can't be empty, because its first batch is synced before the file is
+        # renamed.
         if contents.corrupt_at is not None or not contents.batches:
-            # A valid segment can't be empty, because its first batch is synced before the file is
-            # renamed.
             raise _corruption_error(name, contents.corrupt_at or HEADER_SIZE, "an intact record")
+
+        # A segment gets a successor only after its seal is durable, so only the last one may be
+        # open or have a torn tail.
         seal = _seal_crc(header, contents)
-        if name != names[-1] and (seal is None or contents.used > contents.end):
+        is_complete = seal is not None and contents.used <= contents.end
+        if not is_complete and name != names[-1]:
             raise _corruption_error(name, contents.end, "the seal of a full segment")
         yield name, header, contents, seal
-        previous = header.sequence
+        previous = header
+
+
+def _check_succession(previous: SegmentHeader, seal: int | None, header: SegmentHeader) -> None:
+    """Check that no segment is missing before this one, and that both belong to the same copy."""
+    if header.sequence != previous.sequence + 1:
+        raise _corruption_error(segment_name(previous.sequence + 1), 0, "a segment")
+    if header.previous != seal:
+        name = segment_name(header.sequence)
+        raise _corruption_error(name, 56, "the CRC of the previous segment's seal")
 
 
 def _check_owner(header: SegmentHeader, identity: DirectoryIdentity, name: str) -> None:
@@ -243,7 +256,8 @@ class _LogState:
         later in the WAL may cover the gap. `finish` verifies that no gap remains.
         """
         first = entries[0].index if entries else 0
-        if [e.index for e in entries] != list(range(first, first + len(entries))) or first < 1:
+        indexes = [entry.index for entry in entries]
+        if first < 1 or indexes != list(range(first, first + len(entries))):
             raise _corruption_error(name, offset, "contiguous entries")
         if self._entries:
             keep = first - self._entries[0].index
@@ -255,6 +269,7 @@ class _LogState:
         self._highest[self._sequence] = Index(highest)
 
     def _snapshot(self, mark: SnapshotMark, reset: bool) -> None:
+        """Apply a snapshot mark. With `reset`, the snapshot replaces all of the preceding log."""
         if reset:
             self._entries.clear()
             for sequence in self._highest:
@@ -275,19 +290,31 @@ class _LogState:
 
     def finish(self, tail: WalTail | None) -> RecoveredLog:
         """Check that the replayed state is consistent, and return it."""
-        mark, entries, hard_state = self._mark, self._entries, self._hard_state
-        covered = mark.index if mark is not None else 0
-        first = min(self._highest, default=1)
-        if (entries and entries[0].index > covered + 1) or (first > 1 and mark is None):
-            raise _corruption_error(segment_name(max(first - 1, 1)), 0, f"entry {covered + 1}")
-        if entries and entries[-1].index < covered:
+        mark = self._mark
+        entries = self._entries
+        snapshot_index = 0 if mark is None else mark.index
+        snapshot_term = 0 if mark is None else mark.term
+        first_segment = min(self._highest, default=1)
+
+        # Segments are deleted only once a snapshot covers them, so a gap means that one was lost.
+        has_gap = bool(entries) and entries[0].index > snapshot_index + 1
+        lacks_snapshot = first_segment > 1 and mark is None
+        if has_gap or lacks_snapshot:
+            missing = segment_name(max(first_segment - 1, 1))
+            raise _corruption_error(missing, 0, f"entry {snapshot_index + 1}")
+
+        if entries and entries[-1].index < snapshot_index:
             entries = []
-        last = entries[-1].index if entries else covered
-        term = entries[-1].term if entries else mark.term if mark is not None else 0
-        if term > hard_state.term:
-            raise _corruption_error(segment_name(first), 0, f"the hard state of term {term}")
-        commit = Index(max(covered, min(hard_state.commit, last)))
-        hard_state = HardState(hard_state.term, hard_state.vote, commit)
+        last_index = entries[-1].index if entries else snapshot_index
+        last_term = entries[-1].term if entries else snapshot_term
+        # A term is persisted no later than its first entry. If it is missing, its vote may be too.
+        if last_term > self._hard_state.term:
+            expected = f"the hard state of term {last_term}"
+            raise _corruption_error(segment_name(first_segment), 0, expected)
+
+        # Everything in the snapshot is committed, and nothing beyond the log can be applied.
+        commit = Index(max(snapshot_index, min(self._hard_state.commit, last_index)))
+        hard_state = HardState(self._hard_state.term, self._hard_state.vote, commit)
         return RecoveredLog(hard_state, tuple(entries), mark, self._highest, tail)
 
 

@@ -162,8 +162,8 @@ async def read_snapshot(disk: Disk, mark: SnapshotMark) -> tuple[bytes, ...]:
             or `failed` on an I/O error.
     """
     name = snapshot_name(mark)
-    found, chunks = decode_snapshot(await read_snapshot_bytes(disk, mark), name)
-    if found != mark:
+    stored_mark, chunks = decode_snapshot(await read_snapshot_bytes(disk, mark), name)
+    if stored_mark != mark:
         raise _corruption_error(name, HEAD_SIZE, "the mark recorded in the log")
     return chunks
 
@@ -188,7 +188,7 @@ async def drop_others(disk: Disk, mark: SnapshotMark | None) -> None:
 
 async def _drop(disk: Disk, unwanted: Callable[[str], bool]) -> None:
     with wrap_os_errors("an obsolete snapshot"):
-        names = [n for n in await disk.names() if n.startswith("snap-") and unwanted(n)]
+        names = [name for name in await disk.names() if name.startswith("snap-") and unwanted(name)]
         for name in names:
             await disk.remove(name)
         if names:
@@ -200,12 +200,13 @@ def _pieces(mark: SnapshotMark, chunks: Iterable[bytes]) -> Iterator[bytes]:
     head = _HEAD.pack(MAGIC, VERSION, HEAD_SIZE, 0, mark.index, 0)
     head += _CRC.pack(crc32(head))
     file_hash = xxhash.xxh3_64(head)
-    offset, count = len(head), 0
+    offset = len(head)
+    count = 0
     yield head
     for payload in chain([encode(mark)], chunks):
         assert len(payload) <= CHUNK_MAX
         check = xxh3(payload, offset)
-        piece = _CHUNK.pack(len(payload), count, check) + payload + bytes(-len(payload) % 8)
+        piece = _CHUNK.pack(len(payload), count, check) + payload + bytes(_padding(payload))
         file_hash.update(piece)
         offset += len(piece)
         count += 1
@@ -228,36 +229,44 @@ def _coalesce(pieces: Iterable[bytes]) -> Iterator[bytes]:
 def _payloads(data: bytes, name: str) -> list[bytes]:
     """Validate the trailer, chunks and file checksum, and return the payloads."""
     end = len(data) - TRAILER_SIZE
-    trailer = data[end:-4]
-    if data[-4:] != _CRC.pack(crc32(trailer)):
+    trailer = data[end : -_CRC.size]
+    if data[-_CRC.size :] != _CRC.pack(crc32(trailer)):
         raise _corruption_error(name, end, "an intact trailer")
     size, file_hash, magic, count = _TRAILER.unpack(trailer)
     if magic != DONE or size != len(data):
         raise _corruption_error(name, end, f"a file of {size} bytes")
-    found: list[bytes] = []
+
+    payloads: list[bytes] = []
     offset = HEAD_SIZE
     while offset < end:
-        payload = _payload(data, offset, end, len(found))
+        payload = _payload(data, offset, end, len(payloads))
         if payload is None:
             raise _corruption_error(name, offset, "an intact chunk")
-        found.append(payload)
-        offset += _CHUNK.size + len(payload) + -len(payload) % 8
-    if offset != end or len(found) != count:
+        payloads.append(payload)
+        offset += _CHUNK.size + len(payload) + _padding(payload)
+    if offset != end or len(payloads) != count:
         raise _corruption_error(name, end, f"{count} chunks up to the trailer")
     # The chunk checksums don't cover the padding.
     if file_hash != xxhash.xxh3_64_intdigest(memoryview(data)[:end]):
         raise _corruption_error(name, end, "a matching file checksum")
-    return found
+    return payloads
 
 
 def _payload(data: bytes, offset: int, end: int, number: int) -> bytes | None:
     """Return the payload of the chunk at `offset`, or None if it is corrupt."""
-    if offset + _CHUNK.size > end:
+    start = offset + _CHUNK.size
+    if start > end:
         return None
-    length, found, check = _CHUNK.unpack_from(data, offset)
-    payload = data[offset + _CHUNK.size : offset + _CHUNK.size + length]
-    fits = length <= CHUNK_MAX and offset + _CHUNK.size + length <= end
-    return payload if fits and found == number and xxh3(payload, offset) == check else None
+    length, stored_number, check = _CHUNK.unpack_from(data, offset)
+    if length > CHUNK_MAX or start + length > end or stored_number != number:
+        return None
+    payload = data[start : start + length]
+    return payload if xxh3(payload, offset) == check else None
+
+
+def _padding(payload: bytes) -> int:
+    """Return the number of zeros that align the next chunk to 8 bytes."""
+    return -len(payload) % 8
 
 
 def _corruption_error(name: str, offset: int, expected: str) -> CorruptionError:

@@ -109,8 +109,8 @@ class SystemDisk:
         await self._run(partial(platform.sync_file, self._directory))
 
     async def space(self) -> tuple[float, float]:
-        found = await self._run(partial(os.fstatvfs, self._directory))
-        return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+        usage = await self._run(partial(os.fstatvfs, self._directory))
+        return usage.f_bavail * usage.f_frsize, usage.f_blocks * usage.f_frsize
 
     def keep_in_use(self) -> None:
         """Mark the directory as in use until this process exits, even after `close`.
@@ -234,7 +234,11 @@ class _DiskThread:
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` on the thread, and return its result or raise its exception."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        result: T = await (self.begin(work).wait() if self._is_listening else self._listen(work))
+        result: T
+        if self._is_listening:  # Another task is waiting on the pipe.
+            result = await self.begin(work).wait()
+        else:
+            result = await self._listen(work)
         return result
 
     async def _listen(self, work: Callable[[], Any]) -> Any:
@@ -309,6 +313,11 @@ def _open_and_lock(path: Path) -> tuple[int, int, bool]:
 
 
 def _lock(path: Path, directory: int) -> tuple[int, bool]:
+    """Acquire the directory's lock file, and return its descriptor and `predecessor_ended`.
+
+    The file holds two lines about its latest holder: the PID, for the error message of the next
+    process, and the `lock_fingerprint`.
+    """
     try:
         lock = os.open(LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=directory)
     except OSError as error:
@@ -319,9 +328,12 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
         _, _, last_fingerprint = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
         os.truncate(lock, 0)
         os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
-        return lock, bool(fingerprint) and fingerprint == last_fingerprint and _is_unused(directory)
+        is_same_lock = bool(fingerprint) and fingerprint == last_fingerprint
+        predecessor_ended = is_same_lock and _is_unused(directory)
+        return lock, predecessor_ended
     except BlockingIOError as error:
-        holder = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")[0].decode("ascii", "replace")
+        pid, _, _ = os.pread(lock, LOCK_SIZE, 0).partition(b"\n")
+        holder = pid.decode("ascii", "replace")
         user = f"process {holder}" if holder else "another process"
         os.close(lock)
         raise StorageError(
@@ -355,8 +367,8 @@ def lock_fingerprint(lock: int) -> bytes:
     """
     if not (boot := platform.boot_id()):
         return b""
-    found = os.fstat(lock)
-    return f"{boot} {found.st_dev} {found.st_ino}\n".encode()
+    status = os.fstat(lock)
+    return f"{boot} {status.st_dev} {status.st_ino}\n".encode()
 
 
 def _unusable(path: Path, error: OSError) -> StorageError:
@@ -378,14 +390,15 @@ def _read(descriptor: int, offset: int, size: int) -> bytes:
 
 
 def _write(descriptor: int, data: Sequence[Buffer], offset: int, sync: bool) -> None:
-    views = [memoryview(part).cast("B") for part in data if len(part)]
-    while views:
-        written = platform.write_at(descriptor, views[:BUFFERS_MAX], offset)
+    buffers = [memoryview(part).cast("B") for part in data if len(part)]
+    while buffers:
+        written = platform.write_at(descriptor, buffers[:BUFFERS_MAX], offset)
         offset += written
-        while views and written >= len(views[0]):
-            written -= len(views.pop(0))
+        # The write may have been partial, and may even have ended in the middle of a buffer.
+        while buffers and written >= len(buffers[0]):
+            written -= len(buffers.pop(0))
         if written:
-            views[0] = views[0][written:]
+            buffers[0] = buffers[0][written:]
     if sync:
         platform.sync_file(descriptor, data_only=True)
         if not os.fstat(descriptor).st_nlink:  # Another process has deleted the file.
@@ -399,7 +412,7 @@ def _resize(descriptor: int, size: int, allocate: bool) -> None:
     elif not platform.preallocate(descriptor, old, size - old):
         # Writing zeros allocates the blocks too.
         for offset in range(old, size, ZEROS):
-            _write(descriptor, [bytes(min(ZEROS, size - offset))], offset, False)
+            _write(descriptor, [bytes(min(ZEROS, size - offset))], offset, sync=False)
 
 
 def _file_name(name: str) -> str:

@@ -29,7 +29,6 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import takewhile
 
 import msgspec
 import trio
@@ -92,7 +91,7 @@ async def archive_older_epoch(disk: Disk, identity: DirectoryIdentity) -> None:
     again completes an interrupted operation.
     """
     with wrap_os_errors("the Raft log of an earlier epoch"):
-        names = sorted(n for n in await disk.names() if not n.endswith(TEMPORARY_SUFFIX))
+        names = sorted(name for name in await disk.names() if not name.endswith(TEMPORARY_SUFFIX))
         logs = [name for name in names if name.startswith(PREFIX)]
         if not logs:
             return
@@ -118,6 +117,7 @@ class WriteAheadLog:
         self._reserve = min(RESERVE, segment_bytes // 8)
         self._lock = trio.Lock()
         self._failed = ""
+        """Why writes are rejected, or an empty string if the log is usable."""
         self._file: DiskFile | None = None
 
         self._hard_state = HardState()
@@ -132,6 +132,7 @@ class WriteAheadLog:
         self._sequence = 0
         self._salt = 0
         self._number = 1
+        """The number of the next batch in the current segment."""
         self._last_crc = 0
         """CRC of the last batch."""
         self._offset = HEADER_SIZE
@@ -161,7 +162,8 @@ class WriteAheadLog:
             )
         wal = WriteAheadLog(disk, identity, segment_bytes)
         with wrap_os_errors("the Raft log"):
-            logs = [n for n in await disk.names() if n.startswith(PREFIX) and n.endswith(SUFFIX)]
+            names = await disk.names()
+            logs = [name for name in names if name.startswith(PREFIX) and name.endswith(SUFFIX)]
             segments = {name: await read_file(disk, name) for name in logs}
             recovered = recover(segments, identity)
             try:
@@ -250,6 +252,7 @@ class WriteAheadLog:
     # Writing.
 
     async def _write(self, group: Sequence[PersistBatch]) -> None:
+        """Write a group of batches with a single fsync, unless only the commit index changes."""
         records = records_of(group)
         previous = self._hard_state
         current = hard_state_of(group, previous)
@@ -257,18 +260,25 @@ class WriteAheadLog:
             # The commit index may refer to entries that never reached the disk.
             current = HardState(current.term, current.vote, previous.commit)
         self._hard_state = current
-        moved = (current.term, current.vote) != (previous.term, previous.vote)
-        if not (records or moved):
+        has_new_term_or_vote = (current.term, current.vote) != (previous.term, previous.vote)
+        if not (records or has_new_term_or_vote):
             return
+
         try:
             await self._append(records, small=not records)
         except StorageError:
+            # Roll back, or a retry would see no change in the vote and skip the write.
             self._hard_state = previous
-            self._entries_dropped |= bool(records)
+            if records:
+                self._entries_dropped = True
             raise
-        self._entries_dropped &= not records
+        if records:
+            self._entries_dropped = False
+
+        # Keep track of which segments `compact` may delete.
         for batch in group:
             if batch.snapshot is not None:
+                # A received snapshot replaces the whole log, so no segment has entries to keep.
                 self._mark = batch.snapshot
                 self._highest = dict.fromkeys(self._highest, Index(0))
             if batch.entries:
@@ -283,9 +293,12 @@ class WriteAheadLog:
         if not records:
             return
         batch = encode_batch(records, self._number, self._salt)
-        limit = self._size - SEAL_SIZE - (0 if small else self._reserve)
+        limit = self._size - SEAL_SIZE
+        if not small:
+            limit -= self._reserve
         if self._offset + len(batch) > limit:
             await self._roll(len(batch))
+            # The new segment has its own salt and batch numbers.
             batch = encode_batch(records, self._number, self._salt)
         assert self._file is not None
         await self._file.write([batch], self._offset, sync=True)
@@ -299,8 +312,10 @@ class WriteAheadLog:
         seal = encode(SegmentSeal(self._sequence + 1, self._last_crc))
         data = encode_batch([WalRecord(RecordKind.SEAL, seal)], self._number, self._salt)
         assert len(data) <= SEAL_SIZE
-        old, offset = self._file, self._offset
+        old = self._file
+        offset = self._offset
         assert old is not None
+        # Allocate before sealing, so that a full disk leaves the current segment open for votes.
         new = await self._prepare_segment(self._sequence + 1, batch_crc(data), room)
         try:
             await old.write([data], offset, sync=True)
@@ -332,14 +347,23 @@ class WriteAheadLog:
         await self._disk.rename(name + TEMPORARY_SUFFIX, name)
         await self._disk.sync()
         self._file = new.file
-        self._sequence, self._salt, self._number = new.sequence, new.salt, 2
-        self._last_crc, self._offset, self._size = new.last, new.end, new.size
+        self._sequence = new.sequence
+        self._salt = new.salt
+        self._number = 2  # Batch 1 holds the hard state and the mark that open every segment.
+        self._last_crc = new.last_crc
+        self._offset = new.end
+        self._size = new.size
         self._highest[new.sequence] = Index(0)
 
     def _covered(self, mark: SnapshotMark) -> list[int]:
         """Return the oldest segments that the snapshot fully covers, excluding the current one."""
-        older = [(s, highest) for s, highest in self._highest.items() if s != self._sequence]
-        return [s for s, _ in takewhile(lambda item: item[1] <= mark.index, older)]
+        covered = []
+        for sequence, highest in self._highest.items():
+            # Stop rather than skip, because the remaining segments must be consecutive.
+            if sequence == self._sequence or highest > mark.index:
+                break
+            covered.append(sequence)
+        return covered
 
     @contextmanager
     def _fail_until_repaired(self) -> Iterator[None]:
@@ -414,20 +438,29 @@ class WriteAheadLog:
         self._mark = recovered.mark
         self._highest = dict(recovered.highest)
         if tail is not None:
-            data = segments[segment_name(tail.sequence)]
-            self._file = await self._repair_tail(tail, data)
-            self._last_crc = batch_crc(data[tail.last_start : tail.end])
-            self._sequence, self._salt, self._number = tail.sequence, tail.salt, tail.number
-            self._offset, self._size = tail.end, tail.size
+            await self._resume_segment(tail, segments[segment_name(tail.sequence)])
         # If an earlier directory fsync failed, a visible directory entry may not be durable yet.
         await self._disk.sync()
+
         if tail is None:
-            await self._use_segment(await self._prepare_segment(1, 0, 0))
+            first = await self._prepare_segment(sequence=1, previous=0, room=0)
+            await self._use_segment(first)
         elif tail.seal is not None:
-            new = await self._prepare_segment(tail.sequence + 1, tail.seal, 0)
+            # The last process stopped in the middle of `_roll`, so finish that.
+            new = await self._prepare_segment(tail.sequence + 1, tail.seal, room=0)
             await self._close_file()
             await self._use_segment(new)
         await drop_others(self._disk, self._mark)
+
+    async def _resume_segment(self, tail: WalTail, data: bytes) -> None:
+        """Open the last segment, whose contents are `data`, to write after its last valid batch."""
+        self._file = await self._repair_tail(tail, data)
+        self._last_crc = batch_crc(data[tail.last_start : tail.end])
+        self._sequence = tail.sequence
+        self._salt = tail.salt
+        self._number = tail.number
+        self._offset = tail.end
+        self._size = tail.size
 
     async def _repair_tail(self, tail: WalTail, data: bytes) -> DiskFile:
         """Remove a torn tail, rewrite the last valid batch, and return the open segment.
@@ -448,6 +481,9 @@ class WriteAheadLog:
             else:
                 await self._disk.rename(name + TEMPORARY_SUFFIX, name)
                 return file
+
+        # Rewrite the last batch even if it looks intact. After a failed fsync, we may have read it
+        # from the page cache although it never reached the disk.
         file = await self._disk.open(name)
         self._file = file  # Ensures that the file is closed if the write below fails.
         rewritten = [data[tail.last_start : tail.end], bytes(tail.used - tail.end)]
@@ -463,7 +499,7 @@ class WriteAheadLog:
                 await file.write([data], 0)
             finally:
                 await file.close()
-        names = [n for n in await self._disk.names() if n.endswith(BROKEN)]
+        names = [name for name in await self._disk.names() if name.endswith(BROKEN)]
         for name in names[:-BROKEN_KEPT]:
             await self._disk.remove(name)
 
@@ -480,7 +516,7 @@ class _PreparedSegment(msgspec.Struct, frozen=True):
     sequence: int
     file: DiskFile
     salt: int
-    last: int
+    last_crc: int
     end: int
     size: int
 
@@ -496,7 +532,8 @@ def _groups(batches: Sequence[PersistBatch]) -> Iterator[list[PersistBatch]]:
         added = sum(len(entry.data) + ENTRY_OVERHEAD for entry in batch.entries)
         if group and size + added > limits.WAL_BATCH_MAX:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(batch)
         size += added
     if group:

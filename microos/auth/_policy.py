@@ -1,4 +1,4 @@
-"""`node.auth.policy`: the authorization rules. `_security/access.py` evaluates them."""
+"""`node.auth.policy`: the authorization rules. `_security/policy.py` evaluates them."""
 
 from __future__ import annotations
 
@@ -6,16 +6,8 @@ import msgspec
 
 from microos._cluster.kernel import Kernel
 from microos._execution.handle import Handle, any_thread
-from microos._security.access import (
-    ADMIN,
-    ANY_ACCOUNT,
-    Decision,
-    EnforcementMode,
-    Rule,
-    actor,
-    check_resource,
-    check_scope_name,
-)
+from microos._security.access import ADMIN, actor, check_scope_name
+from microos._security.policy import ANY_ACCOUNT, Decision, EnforcementMode, Rule, check_resource
 from microos.auth._accounts import Accounts, is_administrator, read_account
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT

@@ -32,17 +32,9 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import SessionId, pack_position
-from microos._security.access import (
-    ADMIN,
-    ADMIN_READ,
-    LEEWAY,
-    SIGN_UP,
-    Authorizer,
-    EnforcementMode,
-    Rule,
-    actor,
-)
+from microos._security.access import ADMIN, ADMIN_READ, LEEWAY, SIGN_UP, Authorizer, actor
 from microos._security.audit import AuditSnapshot, AuditTrail
+from microos._security.policy import EnforcementMode, Rule
 from microos.auth._messages import (
     HIDDEN_HASH,
     AddRule,

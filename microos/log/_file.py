@@ -48,7 +48,9 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         return self.baseFilename
 
     def _open(self) -> Any:
+        """Open the configured file, or one for this process alone if another has locked it."""
         stream = _open_for_appending(self._path)
+        # A pipe or a device, such as /dev/stdout, is neither locked nor rotated.
         self._is_regular = stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
         try:
             if self._is_regular:
@@ -60,7 +62,9 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
             self._remove_stale_files()
         self.baseFilename = os.fspath(stream.name)
         status = os.fstat(stream.fileno())
-        self.dev, self.ino = status.st_dev, status.st_ino
+        # `reopenIfNeeded` compares these with the path, to notice that the file has been moved.
+        self.dev = status.st_dev
+        self.ino = status.st_ino
         if self._is_regular:
             self._rotate_at = _first_timestamp(self.baseFilename) + self._age_max
             self._rotate_above = self.maxBytes
@@ -81,23 +85,34 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
     def write(self, data: bytes) -> None:
         """Append all of `data`. On failure, roll back the partial write and raise `OSError`."""
         self.open()
-        if self._is_regular and (now := time.monotonic()) >= self._next_watch:
-            self._next_watch = now + WATCH_INTERVAL
-            self.reopenIfNeeded()
+        if self._is_regular:
+            now = time.monotonic()
+            if now >= self._next_watch:
+                self._next_watch = now + WATCH_INTERVAL
+                self.reopenIfNeeded()
         size = self.stream.seek(0, os.SEEK_END) if self._is_regular else 0
+        # An empty file is never rotated, even for a line that exceeds the limit by itself.
         if size and (size + len(data) > self._rotate_above or time.time() >= self._rotate_at):
-            with suppress(OSError):  # In a read-only directory, keep appending and retry later.
-                self.doRollover()
-            self.open()
-            size = self.stream.seek(0, os.SEEK_END)
-            self._rotate_above, self._rotate_at = size + self.maxBytes, time.time() + self._age_max
+            size = self._rotate()
         try:
             while data:
-                data = data[self.stream.write(data) :]
+                written = self.stream.write(data)
+                data = data[written:]
         except OSError:
             with suppress(OSError):
                 self.stream.truncate(size)
             raise
+
+    def _rotate(self) -> int:
+        """Start a new file if possible, and return the size of the file that is now open."""
+        with suppress(OSError):  # In a read-only directory, keep appending and retry later.
+            self.doRollover()
+        self.open()
+        size: int = self.stream.seek(0, os.SEEK_END)
+        # Count from the current size, so that a failed rotation isn't retried for every line.
+        self._rotate_above = size + self.maxBytes
+        self._rotate_at = time.time() + self._age_max
+        return size
 
 
 def _open_for_appending(path: Path) -> BinaryIO:

@@ -65,8 +65,11 @@ def add_ids(record: logging.LogRecord) -> None:
 
 def ids_of(record: logging.LogRecord) -> tuple[str, str]:
     """Return a record's trace ID and span ID, or empty strings if it has none."""
-    found = record.__dict__.get(SPAN)
-    return (found[0].hex(), f"{found[1]:016x}") if found else ("", "")
+    ids = record.__dict__.get(SPAN)
+    if not ids:
+        return "", ""
+    trace_id, span_id = ids
+    return trace_id.hex(), f"{span_id:016x}"
 
 
 def message_of(record: logging.LogRecord) -> StructuredMessage:
@@ -78,23 +81,25 @@ def message_of(record: logging.LogRecord) -> StructuredMessage:
         fields = {str(key): value for key, value in message.items()}
         return StructuredMessage(str(fields.pop("event", "")), fields)
     extra = {key: value for key, value in vars(record).items() if key not in STANDARD_ATTRIBUTES}
-    return StructuredMessage(
-        format_message(message, record.args) if record.args else safe_str(message), extra
-    )
+    text = format_message(message, record.args) if record.args else safe_str(message)
+    return StructuredMessage(text, extra)
 
 
-def to_logging_record(found: LogRecord) -> logging.LogRecord:
+def to_logging_record(entry: LogRecord) -> logging.LogRecord:
     """Convert a node's log entry to a `logging` record."""
-    fields = dict(found.fields)
+    fields = dict(entry.fields)
     traceback = fields.pop("traceback", None)
-    message: Any = StructuredMessage(found.event, fields)
-    record = logging.LogRecord(NODE_LOGGER, level_number(found.level), "", 0, message, (), None)
-    if (error := found.exception) is None:
-        record.stack_info = traceback and traceback.rstrip()
+    if traceback:
+        traceback = traceback.rstrip()
+    message: Any = StructuredMessage(entry.event, fields)
+    record = logging.LogRecord(NODE_LOGGER, level_number(entry.level), "", 0, message, (), None)
+    error = entry.exception
+    if error is None:
+        record.stack_info = traceback
     else:
         record.exc_info = (type(error), error, error.__traceback__)
         # Formatters then use this text, from which the request's values have been removed.
-        record.exc_text = traceback and traceback.rstrip()
+        record.exc_text = traceback
     return record
 
 
@@ -106,7 +111,7 @@ def snapshot_record(record: logging.LogRecord) -> logging.LogRecord:
             if type(value) not in IMMUTABLE:
                 break
         else:
-            return record
+            return record  # Nothing in it can change, which is the usual case.
     event = message_of(record)
     fields = {key: snapshot_value(value) for key, value in event.fields.items()}
     # Copy the record manually, because the `copy` module doesn't work during interpreter shutdown.
@@ -171,13 +176,15 @@ class EcsFormatter(logging.Formatter):
         """Return the record as ECS JSON."""
         event = message_of(record)
         second = int(record.created)
-        if second != self._second:
+        if second != self._second:  # Format the time only once per second, for speed.
             self._second = second
             self._time = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+        # Other text may contain lone surrogates, which the JSON encoder rejects.
+        message = event.text if event.text.isascii() else safe_str(event.text)
         line: dict[str, Any] = {
             "@timestamp": f"{self._time}.{int(record.msecs):03}Z",
             "log.level": record.levelname.lower(),
-            "message": event.text if event.text.isascii() else safe_str(event.text),
+            "message": message,
             **getattr(record, IDENTITY, identity),
             **self._fields,
             "process.pid": record.process,
@@ -191,15 +198,20 @@ class EcsFormatter(logging.Formatter):
             line["log.origin.function"] = record.funcName
         trace, span = ids_of(record)
         if trace:
-            line["trace.id"], line["span.id"] = trace, span
+            line["trace.id"] = trace
+            line["span.id"] = span
+
         for key, value in event.fields.items():
-            name = f"labels.{key}"
-            if not (type(key) is str and key.isidentifier()):
+            if type(key) is str and key.isidentifier():
+                name = f"labels.{key}"
+            else:
                 name = _label_name(key, event.fields, line)
             line[name] = _to_label(value)
+
         if record.exc_info and record.exc_info[0] is not None:
-            line["error.type"] = record.exc_info[0].__name__
-            line["error.message"] = redact_pydantic_input(safe_str(record.exc_info[1]))
+            error_type, error = record.exc_info[:2]
+            line["error.type"] = error_type.__name__
+            line["error.message"] = redact_pydantic_input(safe_str(error))
         traces = tracebacks_of(record)
         if traces:
             line["error.stack_trace"] = safe_str("\n".join(traces))

@@ -30,8 +30,8 @@ from microos.log._output import uninstall
 
 
 def _loggers() -> list[logging.Logger]:
-    known = list(logging.root.manager.loggerDict.values())
-    return [logging.root, *(each for each in known if isinstance(each, logging.Logger))]
+    registered = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(each for each in registered if isinstance(each, logging.Logger))]
 
 
 def log_levels() -> dict[str, int]:
@@ -75,27 +75,32 @@ def _is_routine(record: logging.LogRecord) -> bool:
 def _portable_attributes(record: logging.LogRecord) -> dict[str, object]:
     """Return a record's attributes in a form that the parent is certain to unpickle."""
     add_ids(record)
-    attributes = {
-        name: value if name == SPAN else snapshot_value(value)
-        for name, value in vars(record).items()
-        if name not in ("msg", "args", "exc_info")
-    }
-    arguments = record.args or ()
-    is_plain = isinstance(arguments, tuple) and all(type(each) in IMMUTABLE for each in arguments)
-    if isinstance(record.msg, StructuredMessage):
-        attributes["msg"] = snapshot_record(record).msg
-    elif isinstance(record.msg, dict) and not arguments:  # structlog
-        attributes["msg"] = {str(key): snapshot_value(value) for key, value in record.msg.items()}
-    elif type(record.msg) is str and is_plain:
-        # Error trackers group records by their template.
-        attributes["msg"] = record.msg
-        attributes["args"] = arguments
-    else:
-        attributes["msg"] = record.getMessage()
-    if record.exc_info and record.exc_info[1] is not None:
+    attributes = {}
+    for name, value in vars(record).items():
+        if name == SPAN:
+            attributes[name] = value  # `snapshot_value` would turn the trace ID into base64.
+        elif name not in ("msg", "args", "exc_info"):
+            attributes[name] = snapshot_value(value)
+    attributes.update(_portable_message(record))
+    error = record.exc_info[1] if record.exc_info else None
+    if error is not None:
         attributes["exc_text"] = tracebacks_of(record)[0]
-        attributes["exc_info"] = pack_exception(record.exc_info[1])
+        attributes["exc_info"] = pack_exception(error)
     return attributes
+
+
+def _portable_message(record: logging.LogRecord) -> dict[str, object]:
+    """Return a record's `msg` and, if they can be sent separately, its `args`."""
+    arguments = record.args or ()
+    if isinstance(record.msg, StructuredMessage):
+        return {"msg": snapshot_record(record).msg}
+    if isinstance(record.msg, dict) and not arguments:  # structlog
+        return {"msg": {str(key): snapshot_value(value) for key, value in record.msg.items()}}
+    is_plain = isinstance(arguments, tuple) and all(type(each) in IMMUTABLE for each in arguments)
+    if type(record.msg) is str and is_plain:
+        # Error trackers group records by their template.
+        return {"msg": record.msg, "args": arguments}
+    return {"msg": record.getMessage()}
 
 
 def emit_forwarded(data: bytes) -> None:

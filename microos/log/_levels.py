@@ -16,7 +16,8 @@ import msgspec
 from microos._base.clock import Clock
 from microos.config._config import Config
 
-DOCUMENT, NAMESPACE = "log-levels", "microos"
+DOCUMENT = "log-levels"
+NAMESPACE = "microos"
 
 
 class LevelRule(msgspec.Struct, frozen=True):
@@ -50,7 +51,7 @@ class LevelOverrides:
         rule = LevelRule(level, self._clock.wall() + seconds)
 
         def change(rules: Rules) -> Rules:
-            retained = {name: found for name, found in rules.items() if self._is_active(found)}
+            retained = self._active(rules)
             retained.pop(logger, None)
             return {**retained, logger: rule} if level else retained
 
@@ -64,18 +65,21 @@ class LevelOverrides:
         try:
             async with self._config.watch(DOCUMENT, namespace=NAMESPACE) as states:
                 while True:
-                    active = [rule.until for rule in rules.values() if self._is_active(rule)]
-                    left = min(active, default=inf) - self._clock.wall()
-                    with self._clock.timeout_at(self._clock.now() + left):
-                        rules = _rules_of((await anext(states)).value)
-                    _apply({n: r.level for n, r in rules.items() if self._is_active(r)})
+                    # Wake up when the document changes or the next override expires.
+                    expiries = [rule.until for rule in self._active(rules).values()]
+                    remaining = min(expiries, default=inf) - self._clock.wall()
+                    with self._clock.timeout_at(self._clock.now() + remaining):
+                        state = await anext(states)
+                        rules = _rules_of(state.value)
+                    _apply({name: rule.level for name, rule in self._active(rules).items()})
         finally:
             _running.remove(self)
-            if not _running:
+            if not _running:  # Loggers belong to the process, which may have other nodes.
                 _apply({})
 
-    def _is_active(self, rule: LevelRule) -> bool:
-        return self._clock.wall() < rule.until
+    def _active(self, rules: Rules) -> Rules:
+        now = self._clock.wall()
+        return {name: rule for name, rule in rules.items() if now < rule.until}
 
 
 def _apply(levels: Mapping[str, str]) -> None:
@@ -94,5 +98,5 @@ def _rules_of(value: Any) -> Rules:
         rules = msgspec.convert(value or {}, dict[str, LevelRule])
     except msgspec.ValidationError:
         return {}
-    known = logging.getLevelNamesMapping()
-    return {name: rule for name, rule in rules.items() if rule.level.upper() in known}
+    level_names = logging.getLevelNamesMapping()
+    return {name: rule for name, rule in rules.items() if rule.level.upper() in level_names}

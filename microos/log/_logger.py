@@ -93,7 +93,8 @@ class CallSite:
     def __init__(self, frame: FrameType) -> None:
         self.path = frame.f_code.co_filename
         file = PurePath(self.path)
-        self.file, self.module = file.name, file.stem
+        self.file = file.name
+        self.module = file.stem
         self.line = frame.f_lineno
         self.function = frame.f_code.co_name
         self.full_at = -inf
@@ -293,6 +294,7 @@ class Logger:
         try:
             if self._logger.isEnabledFor(logging.CRITICAL):
                 self._write(logging.CRITICAL, text, arguments, fields)
+            # Flush in another thread, so that a hung output can't prevent the exit.
             ending = Thread(target=_flush_outputs, name="microos-log-end", daemon=True)
             ending.start()
             ending.join(EXIT_TIMEOUT)
@@ -302,16 +304,22 @@ class Logger:
     def _write(
         self, level: int, text: str, arguments: tuple[Any, ...], fields: dict[str, Any]
     ) -> None:
+        """Build a record and pass it to the handlers, unless its call site is rate-limited."""
+        # Two frames up is the application, so the public methods must call this one directly.
         call_site = _admit_call_site(sys._getframe(2))
         if call_site is None:
             return
         if call_site.suppressed:
-            fields["suppressed"], call_site.suppressed = call_site.suppressed, 0
+            fields["suppressed"] = call_site.suppressed
+            call_site.suppressed = 0
+
+        # As in `logging`, `exc_info` is an exception, a `sys.exc_info()` tuple or a flag.
         error = fields.pop("exc_info", None)
         if isinstance(error, BaseException):
             error = (type(error), error, error.__traceback__)
         elif error and not isinstance(error, tuple):
             error = sys.exc_info()
+
         if arguments:
             text = format_message(text, arguments)
         elif type(text) is not str:  # The caller passed another object, such as an exception.
@@ -320,12 +328,14 @@ class Logger:
         for block in _context.get():
             inherited |= block
         event = StructuredMessage(text, {**inherited, **self._fields, **fields})
-        name, make = self._logger.name, logging.getLogRecordFactory()
+
+        name = self._logger.name
+        factory = logging.getLogRecordFactory()
         record: logging.LogRecord
-        if make is logging.LogRecord:
+        if factory is logging.LogRecord:
             record = FastLogRecord(name, level, call_site, event, error or None)
         else:  # Libraries such as OpenTelemetry install a custom log record factory.
-            record = make(
+            record = factory(
                 name, level, call_site.path, call_site.line, event, (), error, call_site.function
             )
         self._logger.handle(record)
@@ -365,7 +375,9 @@ def context(**fields: Any) -> Iterator[None]:
         >>> with microos.log.context(request="r-17"):
         ...     logger.info("order placed")
     """
-    token = _context.set((*filter(None, _context.get()), fields))
+    # Omit the blocks that have exited, or a chain of copied contexts would grow without bound.
+    open_blocks = [block for block in _context.get() if block]
+    token = _context.set((*open_blocks, fields))
     try:
         yield
     finally:

@@ -99,19 +99,14 @@ class Logs(Handle):
         query = LogQuery(level, dict(after or {}), text, limit, trace)
         # Run the query locally first, to validate it.
         recent.read(msgspec.convert(msgspec.to_builtins(query), LogQuery), self._name)
-        nodes = nodes_serving(self._discovery, service)
-        targets = nodes
+        targets = nodes_serving(self._discovery, service)
         if node:
-            members = self._kernel.members.all()
-            targets = {
-                m.node_id for m in members if m.name == node and (not nodes or m.node_id in nodes)
-            }
+            named = {member.node_id for member in self._kernel.members.all() if member.name == node}
+            targets = named.intersection(targets) if targets else named
         responses, missing = await self._query.ask(encode(query), timeout, nodes=targets)
-        lines = [
-            msgspec.structs.replace(line, node=name)
-            for name, found in responses.items()
-            for line in found
-        ]
+        lines: list[LogLine] = []
+        for name, response in responses.items():
+            lines += [msgspec.structs.replace(line, node=name) for line in response]
         lines.sort(key=lambda line: line.time, reverse=True)
         return LogQueryResult(take_newest(lines, limit), missing)
 

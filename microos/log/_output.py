@@ -76,11 +76,13 @@ class StandardStream:
         if self._is_torn:
             data = b"\n" + data
         while data:
-            data = data[os.write(self._descriptor, data) :]
+            written = os.write(self._descriptor, data)
+            data = data[written:]
             self._is_torn = bool(data)
 
     def close(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         if descriptor >= 0:
             os.close(descriptor)
 
@@ -103,11 +105,12 @@ class LogOutput:
         )
 
     def _write(self, record: logging.LogRecord) -> None:
-        data, dropped = self._encode(record), self.sender.dropped
+        data = self._encode(record)
+        dropped = self.sender.dropped  # Read it once, because other threads keep incrementing it.
         if count := dropped - self._reported_drops:
             data = self._encode(_warning("log lines were dropped", count=count)) + data
         self.destination.write(data)
-        self._reported_drops = dropped
+        self._reported_drops = dropped  # If the write fails, the next one reports them instead.
 
     def _encode(self, record: logging.LogRecord) -> bytes:
         try:
@@ -246,7 +249,7 @@ def setup(
         OSError: If the file can't be opened for writing.
     """
     number = level if isinstance(level, int) else level_number(level)
-    if not rate_max > 0.0:
+    if not rate_max > 0.0:  # This rejects NaN too.
         raise ValueError(f"rate_max must be positive (or math.inf for no limit), got {rate_max}")
     with _setup_lock:
         uninstall()
@@ -263,7 +266,7 @@ def setup(
             formatter = ConsoleFormatter(has_colors=os.isatty(2))
             outputs.append(LogOutput(formatter, StandardStream(2, "standard error")))
         install(outputs, number)
-        if sys.excepthook is sys.__excepthook__:
+        if sys.excepthook is sys.__excepthook__:  # Leave anyone else's hook in place.
             sys.excepthook = _log_uncaught
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Any
 
 import msgspec
@@ -97,23 +97,22 @@ class RecentLines:
         Raises:
             ValueError: If the level is unknown.
         """
+        return take_newest(self._matching(query, node), query.limit)
+
+    def _matching(self, query: LogQuery, node: str) -> Iterator[LogLine]:
+        """Yield the matching lines, newest first, converting no more records than are consumed."""
         lowest = level_number(query.level)
         after = query.after.get(node, 0.0)
-        lines = (
-            line_of(found) if isinstance(found, logging.LogRecord) else found
-            for level, found in reversed(list(self._lines))
-            if level >= lowest
-        )
-        return take_newest(
-            (
-                line
-                for line in lines
-                if line.time > after
-                and line.trace.startswith(query.trace)
-                and (not query.text or query.text in f"{line.text} {line.fields} {line.traceback}")
-            ),
-            query.limit,
-        )
+        # Iterate over a copy, because other threads keep adding lines.
+        for level, entry in reversed(list(self._lines)):
+            if level < lowest:
+                continue
+            line = line_of(entry) if isinstance(entry, logging.LogRecord) else entry
+            is_candidate = line.time > after and line.trace.startswith(query.trace)
+            if not is_candidate:
+                continue
+            if not query.text or query.text in f"{line.text} {line.fields} {line.traceback}":
+                yield line
 
 
 def _is_small(record: logging.LogRecord) -> bool:
@@ -137,14 +136,14 @@ def _is_small(record: logging.LogRecord) -> bool:
 
 def take_newest(lines: Iterable[LogLine], limit: int) -> list[LogLine]:
     """Return as many of `lines` (given newest first) as fit in a response, oldest first."""
-    found: list[LogLine] = []
+    newest: list[LogLine] = []
     size = 0
     for line in lines:
         size += line.size
-        if len(found) >= limit or size > limits.LOG_RESPONSE_MAX:
+        if len(newest) >= limit or size > limits.LOG_RESPONSE_MAX:
             break
-        found.append(line)
-    return found[::-1]
+        newest.append(line)
+    return newest[::-1]
 
 
 def line_of(record: logging.LogRecord) -> LogLine:
@@ -155,21 +154,23 @@ def line_of(record: logging.LogRecord) -> LogLine:
     """
     event = message_of(record)
     fields: dict[str, Any] = {}
-    left = limits.LOG_TEXT_MAX
+    budget = limits.LOG_TEXT_MAX
     for key, value in event.fields.items():
         short = _truncate_value(value)
-        left -= len(key) + len(str(short))
-        if left < 0:
+        budget -= len(key) + len(str(short))
+        if budget < 0:
             break
         fields[safe_str(key)] = short
+    traceback = safe_str("\n".join(tracebacks_of(record)))
+    trace_id, _ = ids_of(record)
     return LogLine(
-        record.created,
-        record.levelname.lower(),
-        safe_str(record.name),
-        safe_str(event.text)[: limits.LOG_TEXT_MAX],
-        fields,
-        safe_str("\n".join(tracebacks_of(record)))[-limits.LOG_TEXT_MAX :],
-        ids_of(record)[0],
+        time=record.created,
+        level=record.levelname.lower(),
+        logger=safe_str(record.name),
+        text=safe_str(event.text)[: limits.LOG_TEXT_MAX],
+        fields=fields,
+        traceback=traceback[-limits.LOG_TEXT_MAX :],  # The end names the exception.
+        trace=trace_id,
     )
 
 
@@ -178,8 +179,11 @@ def format_line(line: LogLine, *, as_json: bool) -> str:
     name = line.logger if as_json else f"{line.node} {line.logger}"
     event: Any = StructuredMessage(line.text, line.fields)
     record = logging.LogRecord(name, logging.NOTSET, "", 0, event, (), None)
-    record.levelname, record.stack_info, record.process = line.level, line.traceback, None
-    record.created, record.msecs = line.time, line.time % 1 * 1000 // 1
+    record.levelname = line.level
+    record.stack_info = line.traceback
+    record.process = None
+    record.created = line.time
+    record.msecs = line.time % 1 * 1000 // 1
     setattr(record, IDENTITY, {"service.node.name": line.node})
     if as_json:
         return EcsFormatter({"trace.id": line.trace} if line.trace else {}).format(record)

@@ -16,11 +16,11 @@ from microos._security.access import (
     Actor,
     Authorizer,
     Identity,
-    Rule,
     check_scope_name,
     command_scope,
     on_behalf_of,
 )
+from microos._security.policy import Rule
 from microos.errors import NoQuorumError, UnauthorizedError
 from microos.router._routes import NAMESPACE
 from tests.admin.nodes import FakeNode

@@ -10,19 +10,15 @@ from hypothesis import strategies as st
 
 from microos._security.access import (
     ADMIN,
-    ANY_ACCOUNT,
-    ANYONE,
     AccessDenied,
     Actor,
     Authorizer,
-    CompiledPolicy,
-    EnforcementMode,
     Identity,
-    Rule,
     acting_as,
     actor,
     on_behalf_of,
 )
+from microos._security.policy import ANY_ACCOUNT, ANYONE, CompiledPolicy, EnforcementMode, Rule
 from microos.errors import UnauthorizedError
 
 ANN = Identity("ann", frozenset({"read", "write"}))

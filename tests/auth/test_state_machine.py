@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
-from microos._security.access import AuditContext, Rule
+from microos._security.access import AuditContext
+from microos._security.policy import Rule
 from microos.auth._messages import (
     AddRule,
     AddSigningKey,

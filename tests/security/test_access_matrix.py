@@ -49,9 +49,9 @@ from microos._security.access import (
     AuditContext,
     Authorizer,
     Identity,
-    Rule,
     on_behalf_of,
 )
+from microos._security.policy import Rule
 from microos._telemetry.span import Span
 from microos.auth._messages import (
     DeleteAccount,

@@ -13,16 +13,14 @@ from microos._admin.operations.accounts import AccountSummary, list_accounts
 from microos._admin.output import Output, TextTable, missing_notice, project, table, time_cell
 from microos._admin.parameters import AuditLimit, CliSyntax, UnixTime
 from microos._admin.registry import DECLARED, GROUPS, Arguments, http_operation, operation
-from microos._security.access import (
-    ADMIN,
-    ADMIN_READ,
+from microos._security.access import ADMIN, ADMIN_READ, command_scope
+from microos._security.policy import (
     ANY_ACCOUNT,
     ANYONE,
     COMMAND,
     Decision,
     EnforcementMode,
     check_resource,
-    command_scope,
 )
 from microos.errors import ConflictError
 
