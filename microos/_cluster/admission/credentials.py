@@ -169,8 +169,8 @@ async def obtain_credentials(
             settings.cluster,
             saved.private,
             AdmissionRequest(me, token.secret),
-            trusted={token.key},
-            timeout=JOIN_TIMEOUT,
+            {token.key},
+            JOIN_TIMEOUT,
         )
     credentials = MemberCredentials(saved.private, cluster)
     await write_small(runtime.disk, FILE, encode(credentials))
