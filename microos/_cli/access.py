@@ -19,7 +19,12 @@ from microos.errors import RejectedError
 def create_account(target: CommandTarget, user: bool, no_secret: bool, **account: Any) -> None:
     if user and no_secret:
         raise click.UsageError("--user and --no-secret are mutually exclusive")
-    secret = prompt_secret("Password", is_new=True) if user else "" if no_secret else None
+    if user:
+        secret = prompt_secret("Password", is_new=True)
+    elif no_secret:
+        secret = ""
+    else:
+        secret = None  # The node generates one.
     target.run("account.create", secret=secret, user=user, **account)
 
 
@@ -69,7 +74,7 @@ def _check_denials(target: CommandTarget) -> None:
     if denials:
         target._replace(as_json=False).render("policy.denials", {"denials": denials, "missing": []})
     if denials or report["missing"]:
-        missing = (
-            f", and {', '.join(report['missing'])} did not respond" if report["missing"] else ""
-        )
+        missing = ""
+        if report["missing"]:
+            missing = f", and {', '.join(report['missing'])} did not respond"
         confirm(f"the policy would have denied {len(denials)} types of request{missing}")

@@ -20,6 +20,8 @@ RESTORE_TIMEOUT = 30.0
 @custom("backup")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 def backup(target: CommandTarget, file: Path, **options: Any) -> None:
+    # The file is only replaced once the new backup is complete and durable, so that a failure can't
+    # destroy an earlier one.
     part = file.with_name(f"{file.name}.part")
     size = 0
     try:
@@ -49,6 +51,7 @@ def _open_private(path: str, flags: int) -> int:
 def restore(target: CommandTarget, file: Path, **options: Any) -> None:
     data = file.read_bytes()
     with target._replace(timeout=max(target.timeout, RESTORE_TIMEOUT)).client() as client:
+        # Even an empty file is sent, so that the node rejects it.
         for start in range(0, max(len(data), 1), MIB):
             is_last = start + MIB >= len(data)
             client.call("restore", data=data[start : start + MIB], is_last=is_last, **options)

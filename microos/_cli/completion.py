@@ -44,16 +44,18 @@ def _completer(read: Callable[[ControlClient, dict[str, Any]], Iterable[str]]) -
     """
 
     def complete(context: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-        given = context.params
+        typed = context.params
         try:
-            node = given.get("node") or configured("node")
-            cluster = given.get("cluster") or configured("cluster", DEFAULT_CLUSTER)
-            target = CommandTarget(node, cluster, TIMEOUT, False)
+            node = typed.get("node") or configured("node")
+            cluster = typed.get("cluster") or configured("cluster", DEFAULT_CLUSTER)
+            target = CommandTarget(node, cluster, TIMEOUT, as_json=False)
             with context.scope(cleanup=False), target.client() as client:
-                names = dict.fromkeys(read(client, given))
+                names = set(read(client, typed))
         except (MicroosError, OSError):
             return []
-        return sorted(n for n in names if n.startswith(incomplete) and SHELL_SAFE.fullmatch(n))
+        return sorted(
+            name for name in names if name.startswith(incomplete) and SHELL_SAFE.fullmatch(name)
+        )
 
     return complete
 
@@ -88,8 +90,8 @@ def topics(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
 
 
 @_completer
-def tables(client: ControlClient, given: dict[str, Any]) -> Iterable[str]:
-    return [each["table"] for each in client.call("db.tables", database=given["database"])]
+def tables(client: ControlClient, typed: dict[str, Any]) -> Iterable[str]:
+    return [each["table"] for each in client.call("db.tables", database=typed["database"])]
 
 
 @_completer

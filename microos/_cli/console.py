@@ -22,11 +22,13 @@ from microos.errors import MicroosError, RejectedError
 @click.option("--api", is_flag=True, help="Print the URL of the HTTP API instead.")
 def console(target: CommandTarget, url: str | None, api: bool) -> None:
     access = target.call("console", url=url, api=api)
-    if not (url or access["address"]) and (other := _find_http_server(target)) is not None:
-        raise RejectedError(
-            f"this node doesn't serve HTTP, but {other['name']!r} does; run `microos console "
-            f"--node {other['address']}`"
-        )
+    if not (url or access["address"]):
+        other = _find_http_server(target)
+        if other is not None:
+            raise RejectedError(
+                f"this node doesn't serve HTTP, but {other['name']!r} does; run `microos console "
+                f"--node {other['address']}`"
+            )
     base = url or loopback_url(access["address"])
     scheme, _, rest = base.rstrip("/").rpartition("://")
     # Browsers don't send the fragment to any server, so it appears in no access log.
@@ -42,10 +44,10 @@ def _find_http_server(target: CommandTarget) -> dict[str, Any] | None:
     until = time.monotonic() + target.timeout
     members: list[dict[str, Any]] = target.call("members")
     for member in [each for each in members if each["state"] == "alive"]:
-        left = until - time.monotonic()
-        if left <= 0:
+        remaining = until - time.monotonic()
+        if remaining <= 0:
             break
-        node = target._replace(node=member["address"], timeout=min(left, 1.0))
+        node = target._replace(node=member["address"], timeout=min(remaining, 1.0))
         with suppress(MicroosError):
             if node.call("console", api=True)["address"]:
                 return member
@@ -63,8 +65,10 @@ def loopback_url(address: str) -> str:
             "the node doesn't serve HTTP; start it with --http 127.0.0.1:7980, or run this command "
             "on its machine, as its user, with its data directory as --node"
         )
-    host, port = parse_address(address).host, parse_address(address).port
-    local = str(Address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port))
+    bound = parse_address(address)
+    port = bound.port
+    loopback_of_wildcard = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+    local = str(Address(loopback_of_wildcard.get(bound.host, bound.host), port))
     if not is_loopback(local):
         raise RejectedError(
             "the console's token is accepted only over loopback, but the node serves HTTP on "

@@ -41,6 +41,7 @@ from microos.settings._presets import PRESETS
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.http._server import HttpServer
+    from microos.service._service import Service
 
 LOG_FILE = "log.json"
 """The name of the log file in the data directory."""
@@ -75,21 +76,25 @@ exit codes:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `microos-node` and exit with one of the codes in `_cli/exits.py`."""
-    arguments = sys.argv[1:] if arguments is None else arguments
-    if (index := _find_subcommand(arguments, "recover")) is not None:
+    if arguments is None:
+        arguments = sys.argv[1:]
+    index = _find_subcommand(arguments, "recover")
+    if index is not None:
         from microos._cli import recover  # Deferred because importing trio is slow.
 
         sys.exit(recover.main([*arguments[:index], *arguments[index + 1 :]]))
+
     options = parser().parse_args(arguments)
     try:
-        given = _settings_from(options)
-        settings = Settings.load(options.settings, defaults={"bind": DEFAULT_BIND}, **given)
+        overrides = _settings_from(options)
+        settings = Settings.load(options.settings, defaults={"bind": DEFAULT_BIND}, **overrides)
     except MicroosError as error:
         sys.exit(report_error("microos-node", error))
     if options.print_settings:
         if code := print_settings("microos-node", settings):
             sys.exit(code)
         return
+
     fields = {"service.name": "microos-node", "service.version": microos_version()}
     # Set the root logger to `warning`, because database drivers log every request at `info`.
     stdout = start_logging(
@@ -107,7 +112,8 @@ def _find_subcommand(arguments: Sequence[str], name: str) -> int | None:
     """Return the index of the subcommand `name` in `arguments`, ignoring option values."""
     for index, (previous, word) in enumerate(pairwise(["", *arguments])):
         is_flag = previous in ("--yes", "--dry-run", "--help")
-        if word == name and (is_flag or "=" in previous or not previous.startswith("--")):
+        is_option_value = previous.startswith("--") and "=" not in previous and not is_flag
+        if word == name and not is_option_value:
             return index
     return None
 
@@ -134,13 +140,14 @@ def start_logging(
     fields = fields or {}
     stream = StandardStream(None if sys.stdout is None else 1, "standard output")
     text = ConsoleFormatter(has_colors=os.isatty(1), has_date=True)
-    outputs = [LogOutput(EcsFormatter(fields) if as_json else text, stream)]
+    stdout = LogOutput(EcsFormatter(fields) if as_json else text, stream)
+    outputs = [stdout]
     if file != NO_FILE and (file is not None or settings.data_dir is not None):
         path = Path(file) if file else Path(settings.data_dir or "") / LOG_FILE
         outputs.append(LogOutput(EcsFormatter(fields), RotatingLogFile(path, LOG_FILE_SIZE, DAY)))
     install(outputs, level)
     logging.getLogger(NODE_LOGGER).setLevel(logging.INFO)
-    return outputs[0]
+    return stdout
 
 
 def parser() -> argparse.ArgumentParser:
@@ -304,15 +311,15 @@ def _settings_from(options: argparse.Namespace) -> dict[str, Any]:
         SettingsError: If the secret file can't be used.
     """
     fields = {*Settings.__struct_fields__, "preset"} - {"http"}  # `--http` isn't that section.
-    given = {
+    overrides = {
         key: value for key, value in vars(options).items() if key in fields and value is not None
     }
-    seeds = [seed for join in options.join for part in join.split(",") if (seed := part.strip())]
     if options.join:
-        given["seeds"] = tuple(seeds)
+        seeds = [seed.strip() for seed in ",".join(options.join).split(",")]
+        overrides["seeds"] = tuple(seed for seed in seeds if seed)
     if options.secret_file is not None:
-        given["secret"] = read_secret(options.secret_file)
-    return given
+        overrides["secret"] = read_secret(options.secret_file)
+    return overrides
 
 
 def _run(
@@ -322,6 +329,7 @@ def _run(
     http: Address | None,
     stdout: LogOutput,
 ) -> int:
+    """Run the node with what `--service`, `--db` and `--http` ask for, and return the exit code."""
     # Imported here because trio and the node are slow to import, and `--help`, `--version` and
     # settings validation don't need them.
     import trio
@@ -329,16 +337,6 @@ def _run(
     from microos._cluster.statistics import QueueStatistics
     from microos._execution.portal.front_ends import same_loop_adapter
     from microos._startup.open import opener
-    from microos.service._service import Service
-
-    external: list[Service] = []
-    for name, release in services:
-        url, _, health = release.partition(",")
-        if "://" in url:
-            try:
-                external.append(Service.external(name, url, health=health))
-            except ValueError as error:
-                return report_error("microos-node", SettingsError([f"--service: {error}"]))
 
     def queues() -> tuple[QueueStatistics, ...]:
         log = stdout.sender
@@ -350,21 +348,44 @@ def _run(
             if "://" not in release:
                 node.discovery.announce(name, version=release)
         for name, url in databases:
-            try:
-                await node.db.serve(name, url)
-            except UnavailableError as error:
-                raise UnavailableError(f"--db {name}: {error}") from error
-            except (ValueError, ImportError, RejectedError) as error:
-                raise SettingsError([f"--db {name}: {error}"]) from error
+            await _serve_database(node, name, url)
 
     requests = StopRequests()
     try:
+        external = _external_services(services)
         server = http_server(http)
         with requests.from_signals():
-            open_node = opener(external, (), settings, (), None, False, may_share=False)
+            open_node = opener(
+                external, (), settings, middleware=(), observe=None, client=False, may_share=False
+            )
             return trio.run(serve, open_node(same_loop_adapter), requests, server, on_open)
     except MicroosError as error:
         return report_error("microos-node", error)
+
+
+def _external_services(services: Sequence[tuple[str, str]]) -> list[Service]:
+    """Return a `Service` for each `--service` that has a URL rather than a version."""
+    from microos.service._service import Service  # Deferred for the reason that `_run` gives.
+
+    external = []
+    for name, release in services:
+        url, _, health = release.partition(",")
+        if "://" in url:
+            try:
+                external.append(Service.external(name, url, health=health))
+            except ValueError as error:
+                raise SettingsError([f"--service: {error}"]) from error
+    return external
+
+
+async def _serve_database(node: Node, name: str, url: str) -> None:
+    """Serve the database of a `--db` option, and name that option in any error."""
+    try:
+        await node.db.serve(name, url)
+    except UnavailableError as error:
+        raise UnavailableError(f"--db {name}: {error}") from error
+    except (ValueError, ImportError, RejectedError) as error:
+        raise SettingsError([f"--db {name}: {error}"]) from error
 
 
 def http_server(address: Address | socket.socket | None) -> HttpServer | None:
@@ -393,56 +414,82 @@ async def serve(
     """
     import trio
 
-    token, stopping, opening = trio.lowlevel.current_trio_token(), trio.Event(), trio.CancelScope()
-    opened: list[Node] = []
-    logged: set[str] = set()
-    failures: list[str] = []
-
-    def apply_requests() -> None:
-        for event, name in (("node.leaving", requests.stop), ("node.aborting", requests.abort)):
-            if name and event not in logged:
-                logged.add(event)
-                log_node_event(record("info", event, {"signal": name}))
-        if requests.stop:
-            stopping.set()
-            if cancels_open and not opened:
-                opening.cancel()
-        if requests.abort and opened:
-            opened[0].abort_shutdown()
-
-    def on_request() -> None:
-        with suppress(trio.RunFinishedError):
-            token.run_sync_soon(apply_requests)
-
-    async def fail(node: Node) -> None:
-        failures.append(await node.wait_failed())
-        log_node_event(record("error", "node.failed", {"reason": failures[0]}))
-        stopping.set()
-
-    async def leave(node: Node) -> None:
-        await node.wait_left()
-        stopping.set()
-
-    requests.callbacks.append(on_request)
-    on_request()
-    with opening:
+    stopper = _NodeStopper(requests, cancels_open=cancels_open)
+    stopper.follow_requests()
+    with stopper.opening:
         async with manager as node:
-            opened.append(node)
+            stopper.node = node
             await on_open(node)
-            apply_requests()
+            stopper.apply_requests()  # An abort that came before the node was open had no effect.
             # Keep the HTTP server running during the handover, so that liveness requests continue
             # to succeed.
             async with _serving_http(server, node), trio.open_nursery() as nursery:
-                nursery.start_soon(fail, node)
-                nursery.start_soon(leave, node)
-                await stopping.wait()
+                nursery.start_soon(stopper.stop_on_failure, node)
+                nursery.start_soon(stopper.stop_on_leave, node)
+                await stopper.stopping.wait()
                 await features_of(node).kernel.shutdown.coordinate()
                 await features_of(node).kernel.shutdown.stop()
                 nursery.cancel_scope.cancel()
-    if failures:
+    if stopper.has_failed:
         return 1
     log_node_event(record("info", "node.left", {}))
     return 0
+
+
+class _NodeStopper:
+    """Tells `serve` when to stop its node: on request, or once the node has failed or left."""
+
+    def __init__(self, requests: StopRequests, *, cancels_open: bool) -> None:
+        import trio
+
+        self._requests = requests
+        self._cancels_open = cancels_open
+        self._logged_events: set[str] = set()
+        self.opening = trio.CancelScope()
+        self.stopping = trio.Event()
+        self.node: Node | None = None
+        """The node, once it is open."""
+        self.has_failed = False
+
+    def follow_requests(self) -> None:
+        """Apply the requests that have already arrived, and every later one."""
+        import trio
+
+        token = trio.lowlevel.current_trio_token()
+
+        def on_request() -> None:
+            # This runs in a signal handler or in another thread, so it may only schedule the work.
+            with suppress(trio.RunFinishedError):
+                token.run_sync_soon(self.apply_requests)
+
+        self._requests.callbacks.append(on_request)
+        on_request()
+
+    def apply_requests(self) -> None:
+        """Act on all requests so far. It is safe to call this repeatedly."""
+        self._log_once("node.leaving", self._requests.stop)
+        self._log_once("node.aborting", self._requests.abort)
+        if self._requests.stop:
+            self.stopping.set()
+            if self._cancels_open and self.node is None:
+                self.opening.cancel()
+        if self._requests.abort and self.node is not None:
+            self.node.abort_shutdown()
+
+    def _log_once(self, event: str, signal_name: str) -> None:
+        if signal_name and event not in self._logged_events:
+            self._logged_events.add(event)
+            log_node_event(record("info", event, {"signal": signal_name}))
+
+    async def stop_on_failure(self, node: Node) -> None:
+        reason = await node.wait_failed()
+        self.has_failed = True
+        log_node_event(record("error", "node.failed", {"reason": reason}))
+        self.stopping.set()
+
+    async def stop_on_leave(self, node: Node) -> None:
+        await node.wait_left()
+        self.stopping.set()
 
 
 @asynccontextmanager

@@ -72,22 +72,25 @@ class CommandTable(Mapping[str, click.Command]):
         self._prefix = prefix
 
     def __iter__(self) -> Iterator[str]:
-        below = [
-            each
-            for each in (*LOCAL_COMMANDS, *_custom, *_declared_commands())
-            if each.startswith(self._prefix)
-        ]
-        return iter({each.removeprefix(self._prefix).split()[0]: None for each in below})
+        all_commands = (*LOCAL_COMMANDS, *_custom, *_declared_commands())
+        # A group appears once for each of its subcommands, so this is an ordered set.
+        names: dict[str, None] = {}
+        for words in all_commands:
+            if words.startswith(self._prefix):
+                next_word = words.removeprefix(self._prefix).split()[0]
+                names[next_word] = None
+        return iter(names)
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
     def __getitem__(self, name: str) -> click.Command:
-        words, declared = self._prefix + name, _declared_commands()
+        words = self._prefix + name
+        declared = _declared_commands()
         if words in LOCAL_COMMANDS:
             return LOCAL_COMMANDS[words]
         if words in declared or words in _custom:
-            return _build_command(name, declared.get(words), _custom.get(words))
+            return _DerivedCommand(declared.get(words), _custom.get(words)).build(name)
         subcommands: Any = CommandTable(f"{words} ")
         if not subcommands:
             raise KeyError(name)
@@ -112,47 +115,83 @@ def _format_help(docstring: str) -> str:
     )
 
 
-def _build_command(
-    name: str, operation: AdminOperation | None, own: click.Command | None
-) -> click.Command:
-    extras = own.params if own else []
-    replaced = {each.name for each in extras}
-    parameters = operation.parameters.values() if operation else ()
-    syntaxes = [_CommandParameter(each) for each in parameters if each.name not in replaced]
-    syntaxes = [each for each in syntaxes if not each.cli.hidden]
-    params = [each.declare() for each in syntaxes if not each.cli.prompt] + extras
-    if values := [each.metavar for each in syntaxes if each.is_json]:
-        help = f"Treat {' and '.join(values)} as a plain string rather than JSON."
-        params.append(click.Option(["--text", "as_text"], is_flag=True, help=help))
-    if operation and operation.confirm:
-        params.append(
-            click.Option(["--yes", "-y"], is_flag=True, help="Don't ask for confirmation.")
-        )
-    params += [each for each in global_options() if each.name not in replaced]
+class _DerivedCommand:
+    """A command that is made from an admin operation, a custom command, or both.
 
-    def run(**arguments: Any) -> int | None:
-        target = CommandTarget(*map(arguments.pop, CommandTarget._fields))
+    If there are both, the custom command runs instead of the operation, and its parameters replace
+    the operation's parameters and the global options of the same name.
+    """
+
+    def __init__(
+        self, operation: AdminOperation | None, custom_command: click.Command | None
+    ) -> None:
+        self._operation = operation
+        self._custom_command = custom_command
+        self._custom_params = custom_command.params if custom_command else []
+        self._replaced = {param.name for param in self._custom_params}
+        self._parameters: list[_CommandParameter] = []
+        """The operation's parameters that the user supplies, on the command line or at a prompt."""
+        if operation is not None:
+            for declared in operation.parameters.values():
+                if declared.name in self._replaced:
+                    continue
+                parameter = _CommandParameter(declared)
+                if not parameter.cli.hidden:
+                    self._parameters.append(parameter)
+
+    def build(self, name: str) -> click.Command:
+        if self._operation is not None:
+            docstring = self._operation.description
+        else:
+            assert self._custom_command is not None
+            docstring = self._custom_command.help or ""
+        params = self._click_params()
+        return Command(name, callback=self._run, params=params, help=_format_help(docstring))
+
+    def _click_params(self) -> list[click.Parameter]:
+        params = [each.declare() for each in self._parameters if not each.cli.prompt]
+        params += self._custom_params
+        json_metavars = [each.metavar for each in self._parameters if each.is_json]
+        if json_metavars:
+            help = f"Treat {' and '.join(json_metavars)} as a plain string rather than JSON."
+            params.append(click.Option(["--text", "as_text"], is_flag=True, help=help))
+        if self._operation and self._operation.confirm:
+            help = "Don't ask for confirmation."
+            params.append(click.Option(["--yes", "-y"], is_flag=True, help=help))
+        params += [option for option in global_options() if option.name not in self._replaced]
+        return params
+
+    def _run(self, /, **arguments: Any) -> int | None:
+        # The global options, `--text` and `--yes` are taken out of `arguments` along the way, which
+        # leaves what the operation or the custom command expects.
+        target = CommandTarget(**{field: arguments.pop(field) for field in CommandTarget._fields})
         as_text = arguments.pop("as_text", False)
-        for each in syntaxes:
-            arguments[each.name] = each.convert(arguments.get(each.name), as_text)
-        if operation and operation.check:
-            try:
-                operation.check(defaults(operation.name) | arguments)
-            except ValueError as error:
-                raise click.UsageError(str(error)) from error
-        if operation and operation.confirm:
-            is_confirmed = arguments.pop("yes")
-            if not is_confirmed and operation.confirm_if(arguments):
-                confirm(operation.confirm.format(node=target.only_node(), **arguments))
-        if own and own.callback:
-            code: int | None = own.callback(target, **arguments)
+        for parameter in self._parameters:
+            arguments[parameter.name] = parameter.convert(arguments.get(parameter.name), as_text)
+        if self._operation is not None:
+            _check_and_confirm(self._operation, target, arguments)
+
+        if self._custom_command and self._custom_command.callback:
+            code: int | None = self._custom_command.callback(target, **arguments)
             return code
-        assert operation is not None
-        target.run(operation.name, **arguments)
+        assert self._operation is not None
+        target.run(self._operation.name, **arguments)
         return None
 
-    docstring = operation.description if operation else own and own.help
-    return Command(name, callback=run, params=params, help=_format_help(docstring or ""))
+
+def _check_and_confirm(
+    operation: AdminOperation, target: CommandTarget, arguments: dict[str, Any]
+) -> None:
+    """Validate the arguments, and confirm a destructive operation. This consumes `--yes`."""
+    if operation.check:
+        try:
+            operation.check(defaults(operation.name) | arguments)
+        except ValueError as error:
+            raise click.UsageError(str(error)) from error
+    if operation.confirm:
+        is_confirmed = arguments.pop("yes")
+        if not is_confirmed and operation.confirm_if(arguments):
+            confirm(operation.confirm.format(node=target.only_node(), **arguments))
 
 
 class _CommandParameter:
@@ -169,45 +208,64 @@ class _CommandParameter:
             self._type, self._bounds, _ = _unwrap(get_args(self._type)[0])
         self.is_json = self._type is Any
         self._has_json_values = self._is_mapping and get_args(self._type)[1] is Any
-        self.metavar = self.cli.metavar or ("NAME=VALUE" if self._is_mapping else self.name.upper())
+        default_metavar = "NAME=VALUE" if self._is_mapping else self.name.upper()
+        self.metavar = self.cli.metavar or default_metavar
 
     def declare(self) -> click.Parameter:
-        name, _, default, is_positional, help = self._parameter
-        settings: dict[str, Any] = {"type": self._click_type(), "required": default is REQUIRED}
+        """Return the click argument or option for this parameter."""
+        settings: dict[str, Any] = {
+            "type": self._click_type(),
+            "required": self._parameter.default is REQUIRED,
+        }
         if self.cli.complete:
             settings["shell_complete"] = getattr(completion, self.cli.complete)
-        is_choice = get_origin(self._type) is Literal
-        if is_positional:
-            metavar = self.metavar if default is REQUIRED else f"[{self.metavar}]"
-            settings["metavar"] = None if is_choice else metavar + "..." * self._is_repeated
-            return click.Argument([name], nargs=-1 if self._is_repeated else 1, **settings)
-        flags = [self.cli.flag or f"--{name.replace('_', '-')}", name]
+        if self._parameter.is_positional:
+            nargs = -1 if self._is_repeated else 1
+            metavar = self._argument_metavar()
+            return click.Argument([self.name], nargs=nargs, metavar=metavar, **settings)
+
+        flag = self.cli.flag or f"--{self.name.replace('_', '-')}"
         if self._type is bool:
-            return click.Option(flags, is_flag=True, help=help)
-        if self._is_repeated:
-            help += " Can be repeated."
-        elif default and default is not REQUIRED and "Default" not in help:
-            help += f" Default: {format_duration(default) if self._type is float else default}."
+            return click.Option([flag, self.name], is_flag=True, help=self._parameter.help)
         if self.cli.metavar or self._is_mapping:
             settings["metavar"] = self.metavar
         elif self._type is int:
             settings["metavar"] = "N"
-        return click.Option(flags, multiple=self._is_repeated, help=help.strip(), **settings)
+        help = self._option_help()
+        return click.Option([flag, self.name], multiple=self._is_repeated, help=help, **settings)
 
-    def convert(self, given: Any, as_text: bool) -> Any:
+    def _argument_metavar(self) -> str | None:
+        if get_origin(self._type) is Literal:
+            return None  # Click lists the choices instead.
+        metavar = self.metavar if self._parameter.default is REQUIRED else f"[{self.metavar}]"
+        return f"{metavar}..." if self._is_repeated else metavar
+
+    def _option_help(self) -> str:
+        help = self._parameter.help
+        default = self._parameter.default
+        if self._is_repeated:
+            help += " Can be repeated."
+        elif default and default is not REQUIRED and "Default" not in help:
+            shown = format_duration(default) if self._type is float else default
+            help += f" Default: {shown}."
+        return help.strip()
+
+    def convert(self, parsed: Any, as_text: bool) -> Any:
         """Convert the value that click parsed into the operation's argument."""
         if self.cli.prompt:
             return prompt_secret(self.cli.prompt)
-        if given is None or given == ():
+        if parsed is None or parsed == ():  # The user has left the parameter out.
             return self._parameter.default
         if self.is_json and self._is_repeated:
-            numbered = enumerate(given, 1)
-            return [parse_json(f"{self.metavar} {n}", word, text=as_text) for n, word in numbered]
+            return [
+                parse_json(f"{self.metavar} {number}", word, text=as_text)
+                for number, word in enumerate(parsed, 1)
+            ]
         if self.is_json:
-            return parse_json(self.metavar, given, text=as_text)
+            return parse_json(self.metavar, parsed, text=as_text)
         if self._has_json_values and not self.cli.parse:
-            return {name: parse_json(name, word, text=as_text) for name, word in given}
-        return dict(given) if self._is_mapping else given
+            return {name: parse_json(name, word, text=as_text) for name, word in parsed}
+        return dict(parsed) if self._is_mapping else parsed
 
     def _click_type(self) -> Any:
         bounds = self._bounds
@@ -218,8 +276,9 @@ class _CommandParameter:
         if self._type is int and not bounds:
             return int
         if self._type in (int, float):
-            number = click.IntRange if self._type is int else Duration
-            return number(bounds.get("ge", bounds.get("gt")), bounds.get("le"), "gt" in bounds)
+            range_type = click.IntRange if self._type is int else Duration
+            minimum = bounds.get("ge", bounds.get("gt"))
+            return range_type(min=minimum, max=bounds.get("le"), min_open="gt" in bounds)
         if "pattern" in bounds:
             return word_type(partial(_require_match, bounds["pattern"]))
         return word_type(nonempty) if bounds.get("min_length") else str
@@ -229,20 +288,21 @@ def _unwrap(annotation: Any) -> tuple[Any, dict[str, Any], CliSyntax]:
     """Strip `Annotated` and `| None`, returning the type, its constraints and its `CliSyntax`."""
     if get_origin(annotation) in (Union, UnionType):
         annotation = next(each for each in get_args(annotation) if each is not NoneType)
-    bare, *annotations = (
-        get_args(annotation) if get_origin(annotation) is Annotated else [annotation]
-    )
-    bounds = {
-        name: getattr(each, name)
-        for each in annotations
-        for name in ("ge", "gt", "le", "min_length", "pattern")
-        if getattr(each, name, None) is not None
-    }
-    return (
-        bare,
-        bounds,
-        next((each for each in reversed(annotations) if isinstance(each, CliSyntax)), CliSyntax()),
-    )
+    bounds: dict[str, Any] = {}
+    syntax = CliSyntax()
+    if get_origin(annotation) is not Annotated:
+        return annotation, bounds, syntax
+
+    # Later metadata overrides earlier metadata, so that a parameter can refine a type alias.
+    bare_type, *metadata = get_args(annotation)
+    for item in metadata:
+        if isinstance(item, CliSyntax):
+            syntax = item
+        for name in ("ge", "gt", "le", "min_length", "pattern"):
+            bound = getattr(item, name, None)
+            if bound is not None:
+                bounds[name] = bound
+    return bare_type, bounds, syntax
 
 
 def word_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
@@ -286,9 +346,11 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
         return msgspec.json.decode(value.encode("utf-8", "surrogateescape"))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         if len(value) > ECHOED_VALUE_MAX:
-            excerpt, quoted = f"{value[:ECHOED_VALUE_MAX]}...", "it in double quotes"
+            excerpt = f"{value[:ECHOED_VALUE_MAX]}..."
+            quoted = "it in double quotes"
         else:
-            excerpt, quoted = value, shlex.quote(json.dumps(value, ensure_ascii=False))
+            excerpt = value
+            quoted = shlex.quote(json.dumps(value, ensure_ascii=False))
         raise click.UsageError(
             f"{name} is not valid JSON: {excerpt} ({error}). To pass a string, write {quoted} or "
             "add --text."

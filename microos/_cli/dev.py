@@ -17,6 +17,7 @@ import fcntl
 import logging
 import multiprocessing
 import os
+import signal
 import socket
 import sys
 import threading
@@ -117,11 +118,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run `microos dev` and return its exit code."""
     options = parser().parse_args(arguments)
     try:
-        if not 0 <= (options.console_port or 0) <= 65_535:
-            raise SettingsError(["--console-port: expected a port between 0 and 65535"])
-        required = {"uvicorn": "http"} | ({} if options.no_reload else {"watchfiles": "dev"})
-        if extras := [extra for module, extra in required.items() if not find_spec(module)]:
-            raise SettingsError([missing_extra("this command", extra) for extra in extras])
+        _check_options(options)
         os.chdir(find_project(Path.cwd()))
         read_project()  # Report mistakes before anything is set up.
         _lock_project()
@@ -138,6 +135,18 @@ def main(arguments: Sequence[str]) -> int:
     finally:
         stop.set()
         watcher.join()
+
+
+def _check_options(options: argparse.Namespace) -> None:
+    """Raise `SettingsError` if an option is invalid, or if a package that is needed is missing."""
+    if not 0 <= (options.console_port or 0) <= 65_535:
+        raise SettingsError(["--console-port: expected a port between 0 and 65535"])
+    extra_of_module = {"uvicorn": "http"}
+    if not options.no_reload:
+        extra_of_module["watchfiles"] = "dev"
+    missing = [extra for module, extra in extra_of_module.items() if not find_spec(module)]
+    if missing:
+        raise SettingsError([missing_extra("this command", extra) for extra in missing])
 
 
 def find_project(start: Path) -> Path:
@@ -208,7 +217,9 @@ def _project_secret() -> str:
 
 def _free_port(preferred: int) -> int:
     """Return `preferred` if it is free for both TCP and UDP, and otherwise a port that is."""
-    for port in (preferred, *[0] * 20):
+    # Port 0 picks one that is free for TCP, but it may be taken for UDP, hence the retries.
+    candidates = [preferred] + [0] * 20
+    for port in candidates:
         with (
             suppress(OSError, OverflowError),
             socket.create_server((HOST, port)) as tcp,
@@ -217,6 +228,14 @@ def _free_port(preferred: int) -> int:
             udp.bind(tcp.getsockname())
             return int(udp.getsockname()[1])
     raise UnavailableError(f"cannot find a free port on {HOST}; stop some other servers")
+
+
+def _previous_port() -> int:
+    """Return the port that the project's cluster had the last time, or 0 if that is unknown."""
+    try:
+        return int(DEV_ADDRESS_FILE.read_text().rpartition(":")[2])
+    except (OSError, ValueError):
+        return 0
 
 
 def _start_logging() -> None:
@@ -260,15 +279,25 @@ class _DevSupervisor(Supervisor):
         self._waiting: list[Worker] = []
         """The workers that have imported their code, and wait for permission to start."""
         self._current: list[Worker] = []
-        self._is_announced = self._has_cluster = False
-        port = 0
-        with suppress(OSError, ValueError):
-            port = int(DEV_ADDRESS_FILE.read_text().rpartition(":")[2])
-        self._address = f"{HOST}:{_free_port(port)}"
-        self._console = Address(
-            HOST, console_port or _free_port(CONSOLE_PORT * (console_port != 0))
-        )
-        self._set_environment()
+        """The newest generation of workers. The cluster's worker belongs to none."""
+        self._is_announced = False
+        """Whether the user has been told that the newest generation is ready."""
+        self._has_cluster = False
+        """Whether the cluster has ever been ready."""
+
+        self._address = f"{HOST}:{_free_port(_previous_port())}"
+        if console_port is None:
+            console_port = _free_port(CONSOLE_PORT)
+        elif console_port == 0:
+            console_port = _free_port(0)
+        self._console = Address(HOST, console_port)
+        self._set_environment()  # This comes first, because all settings are loaded from it.
+        self._cluster = self._new_cluster_worker()
+        multiprocessing.set_forkserver_preload(["microos._cli.preload"])
+        super().__init__([self._cluster])
+        self._replace(self._new_workers())
+
+    def _new_cluster_worker(self) -> Worker:
         settings = Settings.load(
             name="dev",
             bind=self._address,
@@ -284,10 +313,7 @@ class _DevSupervisor(Supervisor):
             ring={"batch_window": 0.01, "batch_window_max": 0.01},
         )
         process = ServiceProcess((), settings, _start_logging, http=self._console, may_share=False)
-        self._cluster = Worker("cluster", partial(_serve_cluster, process))
-        multiprocessing.set_forkserver_preload(["microos._cli.preload"])
-        super().__init__([self._cluster])
-        self._replace(self._new_workers())
+        return Worker("cluster", partial(_serve_cluster, process))
 
     def _set_environment(self) -> None:
         """Make the project's nodes join this cluster, whatever `microos.toml` says."""
@@ -312,27 +338,42 @@ class _DevSupervisor(Supervisor):
 
     def _new_workers(self) -> list[Worker]:
         """Read the configuration, and return the workers that it describes."""
-        project, settings = read_project(), Settings.load()
-        workers, listeners, urls = [], {}, {}
-        labels = _labels([*project.services, *(each.app for each in project.apps)])
+        project = read_project()
+        settings = Settings.load()
+        labels = _labels([*project.services, *(app.app for app in project.apps)])
+        workers = []
         for target in project.services:
             process = ServiceProcess([target], settings, _start_logging, waits_for_schedules=True)
             workers.append(Worker(labels[target], partial(_serve_node, process), "forkserver"))
-        for each in project.apps:
-            key, name = each.port or each.app, labels[each.app]
-            listener = listeners[key] = self._listeners.get(key) or _listen(each)
-            urls[name] = f"http://{HOST}:{listener.getsockname()[1]}"
-            names = [f"{name}.{n + 1}" for n in range(each.workers)] if each.workers > 1 else [name]
-            serve = partial(_serve_app, each.app, listener, settings)
-            workers += (_AppWorker(name, serve, "forkserver") for name in names)
+
+        listeners = {}
+        urls = {}
+        for app in project.apps:
+            # An app keeps its socket across reloads, so that requests wait instead of being
+            # refused. Several apps may ask for port 0, so those are told apart by their target.
+            key = app.port or app.app
+            listener = self._listeners.get(key) or _listen(app)
+            listeners[key] = listener
+            label = labels[app.app]
+            urls[label] = f"http://{HOST}:{listener.getsockname()[1]}"
+            serve = partial(_serve_app, app.app, listener, settings)
+            for number in range(1, app.workers + 1):
+                name = f"{label}.{number}" if app.workers > 1 else label
+                workers.append(_AppWorker(name, serve, "forkserver"))
+
+        # Nothing is changed until here, so that an error above leaves the running apps intact.
         for key in self._listeners.keys() - listeners.keys():
             self._listeners[key].close()
-        self._listeners, self._urls = listeners, urls
+        self._listeners = listeners
+        self._urls = urls
         return workers
 
     def _replace(self, workers: list[Worker]) -> None:
-        self.workers = [*(w for w in self.workers if w.process or w is self._cluster), *workers]
-        self._current, self._is_announced = workers, False
+        """Begin a new generation. The older workers are supervised until their processes exit."""
+        kept = [worker for worker in self.workers if worker.process or worker is self._cluster]
+        self.workers = [*kept, *workers]
+        self._current = workers
+        self._is_announced = False
 
     def watch(self, stop: threading.Event) -> None:
         """Report changed files until `stop` is set. This method runs in a thread of its own."""
@@ -373,25 +414,41 @@ class _DevSupervisor(Supervisor):
             paths |= self._changes.get()
         if paths and not self.is_stopping:
             self._reload(paths)
-        others = [each for each in self.workers if each.process and each is not self._cluster]
+
+        running = [each for each in self.workers if each.process and each is not self._cluster]
+        outdated = [each for each in running if each not in self._current]
         if self.is_stopping:
-            if not others and not self._cluster.is_stopping:
+            # The cluster stops last, because the others need it while they shut down.
+            if not running and not self._cluster.is_stopping:
                 self._cluster.stop()
-        elif outdated := [each for each in others if each not in self._current]:
-            for worker in [each for each in outdated if isinstance(each, _AppWorker)] or outdated:
-                if not worker.is_stopping:
-                    worker.stop(timeout=RELOAD_TIMEOUT)
+        elif outdated:
+            self._stop_outdated(outdated)
         elif self._cluster.is_ready:
-            has_services = all(
-                each.is_ready or each.restarts or isinstance(each, _AppWorker) for each in others
-            )
-            for worker in list(self._waiting):
-                if has_services or not isinstance(worker, _AppWorker):
-                    self._waiting.remove(worker)
-                    worker.send("start")
-            if not self._is_announced and all(each.is_ready for each in self._current):
-                self._is_announced = True
-                self._say(f"ready in {time.monotonic() - self._started_at:.1f} s")
+            # Only now may the new generation start, so two versions of the code never run at once.
+            self._start_waiting(running)
+            self._announce_if_ready()
+
+    def _stop_outdated(self, outdated: list[Worker]) -> None:
+        """Stop the apps or, once they are gone, the services that their requests may still call."""
+        apps = [worker for worker in outdated if isinstance(worker, _AppWorker)]
+        for worker in apps or outdated:
+            if not worker.is_stopping:
+                worker.stop(timeout=RELOAD_TIMEOUT)
+
+    def _start_waiting(self, running: list[Worker]) -> None:
+        """Let the waiting services start, and the apps too once the services are ready."""
+        services = [worker for worker in running if not isinstance(worker, _AppWorker)]
+        # A service that has crashed may never become ready, so it doesn't hold up the apps.
+        may_start_apps = all(service.is_ready or service.restarts for service in services)
+        for worker in list(self._waiting):
+            if may_start_apps or not isinstance(worker, _AppWorker):
+                self._waiting.remove(worker)
+                worker.send("start")
+
+    def _announce_if_ready(self) -> None:
+        if not self._is_announced and all(worker.is_ready for worker in self._current):
+            self._is_announced = True
+            self._say(f"ready in {time.monotonic() - self._started_at:.1f} s")
 
     def on_signal(self, number: int) -> None:
         if self.is_stopping:
@@ -404,6 +461,7 @@ class _DevSupervisor(Supervisor):
     def _stop(self) -> None:
         self.is_stopping = True
         for worker in self.workers:
+            # `on_turn` stops a running cluster later. One that is down just must not restart.
             if worker is not self._cluster or worker.process is None:
                 worker.stop(timeout=STOP_TIMEOUT)
 
@@ -429,7 +487,7 @@ class _DevSupervisor(Supervisor):
         if worker in self._waiting:
             self._waiting.remove(worker)
         if self.is_stopping or worker not in (self._cluster, *self._current):
-            if code == -9:
+            if code == -signal.SIGKILL:
                 self._say(f"{worker.name} did not stop in time and was killed")
         elif worker is self._cluster and not self._has_cluster:
             self._say("the cluster failed to start")
@@ -438,8 +496,10 @@ class _DevSupervisor(Supervisor):
         elif code == USAGE and worker is not self._cluster:
             self._say(f"{worker.name} failed to start; waiting for a change")
         else:
-            self._is_announced, self._started_at = False, time.monotonic()
-            reason, delay = describe_exit(code), worker.restart()
+            self._is_announced = False
+            self._started_at = time.monotonic()
+            reason = describe_exit(code)
+            delay = worker.restart()
             self._say(f"{worker.name} ended with {reason}; restarting in {delay:g} s")
 
     def on_line(self, worker: Worker, line: bytes) -> None:
@@ -468,7 +528,11 @@ def _needs_reload(root: Path, name: str, is_new: bool) -> bool:
     if path.suffix == ".py" or str(path) in CONFIG_FILES:
         return True
     # When a package is moved or renamed, only its directory is reported.
-    return is_new and any(file.endswith(".py") for *_, files in os.walk(name) for file in files)
+    if is_new:
+        for _, _, files in os.walk(name):
+            if any(file.endswith(".py") for file in files):
+                return True
+    return False
 
 
 def _labels(targets: Sequence[str]) -> dict[str, str]:

@@ -38,11 +38,15 @@ def serve_app(target: str, listener: socket.socket, settings: Settings, link: Wo
             app = _load(target, settings)
         on_serving = threading.Thread(target=_report_when_ready, args=(link,), daemon=True).start
     except (SettingsError, TargetImportError) as error:
-        reason = "\n".join(error.errors) + "\n" if isinstance(error, SettingsError) else str(error)
+        if isinstance(error, SettingsError):
+            reason = "\n".join(error.errors) + "\n"
+        else:
+            reason = str(error)
         app = partial(_respond_with_error, reason.encode(errors="replace"))
         sys.stderr.write(reason)
         on_serving = partial(link.report, "broken")
         startup.clear()
+
     link.report("imported")
     link.may_start.wait()
     for function in startup:
@@ -60,8 +64,8 @@ def _load(target: str, settings: Settings) -> Any:
     return _with_static_files(app)
 
 
-def _is_app(found: Any) -> bool:
-    return callable(found) and not isinstance(found, type)
+def _is_app(value: Any) -> bool:
+    return callable(value) and not isinstance(value, type)
 
 
 def _is_asgi(app: Any) -> bool:

@@ -77,12 +77,12 @@ class CommandGroup(Command, click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         # Move global options after the subcommand, so that only the innermost command parses them.
         # They can then appear in any position, and the last occurrence takes precedence.
-        is_flag = {each.opts[0]: each.is_flag for each in global_options()}
-        end = 0
-        while end < len(args) and (name := args[end].partition("=")[0]) in is_flag:
-            end += 1 if is_flag[name] or "=" in args[end] else 2
-        options, rest = args[:end], args[end:]
-        if not rest and end == len(args) and self._default and not ctx.resilient_parsing:
+        end = _end_of_global_options(args)
+        options = args[:end]
+        rest = args[end:]
+        # If `end` lies beyond the arguments, the last option lacks its value, and must not take the
+        # default command for it. Shell completion parses resiliently, and must see no command.
+        if end == len(args) and self._default and not ctx.resilient_parsing:
             rest = [self._default]
         if rest and not rest[0].startswith("-"):
             args = [rest[0], *options, *rest[1:]]
@@ -101,6 +101,19 @@ class CommandGroup(Command, click.Group):
         for title, names in sections.items():
             with formatter.section(f"{title} commands"):
                 formatter.write_dl([(n.ljust(width), summary_of(self.commands[n])) for n in names])
+
+
+def _end_of_global_options(args: list[str]) -> int:
+    """Return the index that follows the leading global options and their values."""
+    is_flag = {option.opts[0]: option.is_flag for option in global_options()}
+    end = 0
+    while end < len(args):
+        name, equals, _ = args[end].partition("=")
+        if name not in is_flag:
+            break
+        is_one_word = is_flag[name] or equals
+        end += 1 if is_one_word else 2
+    return end
 
 
 def summary_of(command: click.Command) -> str:

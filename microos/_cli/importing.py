@@ -7,6 +7,8 @@ import sys
 import traceback
 from collections.abc import Callable
 from importlib import import_module
+from operator import attrgetter
+from types import ModuleType
 from typing import Any
 
 from microos.errors import SettingsError
@@ -23,9 +25,11 @@ def format_failure(error: BaseException) -> str:
     """Return an exception's traceback, without the frames that lead up to the application's."""
     frames = error.__traceback__
     while frames is not None:
-        if str(frames.tb_frame.f_globals.get("__name__")).partition(".")[0] not in LAUNCHERS:
+        module_name = str(frames.tb_frame.f_globals.get("__name__"))
+        if module_name.partition(".")[0] not in LAUNCHERS:
             break
         frames = frames.tb_next
+    # If no frame is the application's, show them all. A `SyntaxError` names its own location.
     if frames is None and not isinstance(error, SyntaxError):
         frames = error.__traceback__
     return "".join(traceback.format_exception(type(error), error, frames))
@@ -58,25 +62,31 @@ def import_target(target: str, kind: str, is_valid: Callable[[Any], bool]) -> An
         TargetImportError: If its module raised an exception.
     """
     name, attribute = split_target(target)
-    if (directory := os.getcwd()) not in sys.path:
+    module = _import_module(name, target)
+    try:
+        value = attrgetter(attribute)(module)
+    except AttributeError:
+        problem = f"module {name} has no attribute {attribute!r}"
+    else:
+        if is_valid(value):
+            return value
+        problem = f"expected {kind}, got {type(value).__name__}"
+    choices = [f"{name}:{key}" for key, other in vars(module).items() if is_valid(other)]
+    remedy = f"did you mean {' or '.join(choices)}?" if choices else f"define {kind} in {name}"
+    raise SettingsError([f"{target}: {problem}; {remedy}"])
+
+
+def _import_module(name: str, target: str) -> ModuleType:
+    directory = os.getcwd()
+    if directory not in sys.path:
         sys.path.insert(0, directory)
     try:
-        found = module = import_module(name)
+        return import_module(name)
     except (Exception, SystemExit) as error:
+        # The target is only wrong if the missing module is this one or one of its parent packages.
+        # Any other is a failed import in the application, which deserves a traceback.
         if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
             problem = f"there is no module named {error.name!r} in {directory} or on Python's path"
             remedy = "check the spelling, change the directory, or install the package"
             raise SettingsError([f"{target}: {problem}; {remedy}"]) from None
         raise TargetImportError(f"cannot import {name}:\n{format_failure(error)}") from None
-    problem = ""
-    try:
-        for part in attribute.split("."):
-            found = getattr(found, part)
-    except AttributeError:
-        problem = f"module {name} has no attribute {attribute!r}"
-    if not problem and is_valid(found):
-        return found
-    problem = problem or f"expected {kind}, got {type(found).__name__}"
-    choices = [f"{name}:{key}" for key, value in vars(module).items() if is_valid(value)]
-    remedy = f"did you mean {' or '.join(choices)}?" if choices else f"define {kind} in {name}"
-    raise SettingsError([f"{target}: {problem}; {remedy}"])

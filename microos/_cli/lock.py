@@ -120,12 +120,13 @@ def hold(
 
 
 def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStream) -> int:
+    """Run the command while `stream` holds the lock, then release it and return the exit code."""
     process: subprocess.Popen[bytes] | None = None
-    early: list[int] = []
+    early_signals: list[int] = []
 
     def forward(number: int, _: object) -> None:
         if process is None:
-            early.append(number)
+            early_signals.append(number)
         else:
             process.send_signal(number)
 
@@ -140,47 +141,52 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
         except OSError as error:
             sys.stderr.write(f"microos: cannot run {command[0]}: {error.strerror}\n")
             return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        for number in early:
+        for number in early_signals:
             process.send_signal(number)
-        done = threading.Event()
-        lost: list[MicroosError] = []
-        watcher = threading.Thread(
-            target=_terminate_on_loss, args=(stream, process, done, lost), daemon=True
-        )
+        watcher = _LockWatcher(stream, process)
         watcher.start()
         code = process.wait()
-    done.set()
-    # The watcher thread exits once the node confirms the release. If the node is down, the lock
-    # expires after its TTL.
-    with suppress(MicroosError):
-        stream.cancel()
-    watcher.join()
-    if lost:
-        raise lost[0]
-    return 128 - code if code < 0 else code
+    watcher.release()
+    if watcher.loss is not None:
+        raise watcher.loss
+    return 128 - code if code < 0 else code  # Like a shell, report signal N as 128 + N.
 
 
-def _terminate_on_loss(
-    stream: ControlStream,
-    process: subprocess.Popen[bytes],
-    done: threading.Event,
-    lost: list[MicroosError],
-) -> None:
-    """Wait for the stream to end, and terminate the command if it is still running by then."""
-    error: MicroosError = LeaseLostError(
-        "the lock was lost while the command was running, so the command was terminated",
-        reason="revoked",
-    )
-    try:
-        for _ in stream:
-            pass
-    except MicroosError as raised:
-        error = raised
-    if done.is_set() or process.poll() is not None:
-        return
-    lost.append(error)
-    process.terminate()
-    try:
-        process.wait(TERMINATE_TIMEOUT)
-    except subprocess.TimeoutExpired:
-        process.kill()
+class _LockWatcher(threading.Thread):
+    """Terminates the command if the lock's stream ends while the command is still running."""
+
+    def __init__(self, stream: ControlStream, process: subprocess.Popen[bytes]) -> None:
+        super().__init__(daemon=True)
+        self._stream = stream
+        self._process = process
+        self._is_releasing = False
+        self.loss: MicroosError | None = None
+        """Why the command was terminated, if it was."""
+
+    def release(self) -> None:
+        """Release the lock after the command has exited, and wait for this thread to end."""
+        self._is_releasing = True  # Cancelling ends the stream, which must not count as a loss.
+        # The thread exits once the node confirms the release. If the node is down, the lock expires
+        # after its TTL.
+        with suppress(MicroosError):
+            self._stream.cancel()
+        self.join()
+
+    def run(self) -> None:
+        loss: MicroosError = LeaseLostError(
+            "the lock was lost while the command was running, so the command was terminated",
+            reason="revoked",
+        )
+        try:
+            for _ in self._stream:
+                pass
+        except MicroosError as error:
+            loss = error
+        if self._is_releasing or self._process.poll() is not None:
+            return
+        self.loss = loss
+        self._process.terminate()
+        try:
+            self._process.wait(TERMINATE_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            self._process.kill()

@@ -37,7 +37,8 @@ def _split_node_option(context: click.Context, _: click.Parameter, values: tuple
         if is_address or _is_data_directory(value):
             address = value
         if not is_address:
-            if (other := context.meta.get(NODE_FILTER, value)) != value:
+            other = context.meta.get(NODE_FILTER, value)
+            if other != value:
                 raise click.BadParameter(
                     f"only one node filter is allowed, got {other!r} and {value!r}; use --service "
                     "to select multiple nodes"
@@ -68,39 +69,56 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     context = click.get_current_context()
     if query["since"] is not None and context.params["limit"] is None:
         query["limit"] = LOG_RECENT_MAX
-    on = context.meta.get(NODE_FILTER, "")
-    # A data directory is often named after its node, so --node may identify both the node to
-    # connect to and the node to filter by. Only apply the filter if it matches a member's name.
-    if on and _is_data_directory(on) and on not in {m["name"] for m in target.call("members")}:
-        on = ""
-    after: dict[str, float] = {}
+    node_filter = _node_filter(context, target)
+
+    last_times: dict[str, float] = {}  # When each node wrote the last line that was printed.
     previous_notices: list[StderrNotice] = []
-    has_connected = False
+    is_first_poll = True
     while True:
         try:
-            page = target.call("logs", **query, on=on, after=after)
-            notices = list(missing_notice(page["missing"]))
+            page = target.call("logs", **query, on=node_filter, after=last_times)
         except (UnavailableError, RejectedError) as error:
-            # While a node or service is restarting, requests for its logs are temporarily rejected
-            # because its name is unknown. Subclasses of `RejectedError`, such as the expired-token
-            # error, indicate permanent failures.
-            is_transient = isinstance(error, UnavailableError) or type(error) is RejectedError
-            if not (has_connected and is_transient):
+            if is_first_poll or not _is_transient(error):
                 raise
-            page, notices = {"lines": []}, [StderrNotice(f"retrying: {error}")]
-        lines = msgspec.convert(page["lines"], list[LogLine])
+            lines = []
+            notices = [StderrNotice(f"retrying: {error}")]
+        else:
+            lines = msgspec.convert(page["lines"], list[LogLine])
+            notices = list(missing_notice(page["missing"]))
+
         for line in lines:
             click.echo(format_line(line, as_json=target.as_json))
-            after[line.node] = line.time
+            last_times[line.node] = line.time
         if notices != previous_notices:
             write(notices)
             previous_notices = notices
         if not follow:
             return
-        if not has_connected:
+
+        if is_first_poll:
             # `--limit` applies only to the initial backlog. Later polls must return every new line,
             # but not the older lines that the limit excluded.
             if len(lines) == query["limit"]:
                 query["since"] = lines[0].time
-            query["limit"], has_connected = LOG_RECENT_MAX, True
+            query["limit"] = LOG_RECENT_MAX
+            is_first_poll = False
         time.sleep(POLL_INTERVAL)
+
+
+def _node_filter(context: click.Context, target: CommandTarget) -> str:
+    """Return the name or ID of the node whose lines to show, or an empty string for all nodes."""
+    name: str = context.meta.get(NODE_FILTER, "")
+    # A data directory is often named after its node, so --node may identify both the node to
+    # connect to and the node to filter by. Only apply the filter if it matches a member's name.
+    if name and _is_data_directory(name):
+        member_names = {member["name"] for member in target.call("members")}
+        if name not in member_names:
+            return ""
+    return name
+
+
+def _is_transient(error: UnavailableError | RejectedError) -> bool:
+    # While a node or service is restarting, requests for its logs are temporarily rejected because
+    # its name is unknown. Subclasses of `RejectedError`, such as the expired-token error, indicate
+    # permanent failures.
+    return isinstance(error, UnavailableError) or type(error) is RejectedError

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from microos._cli.derived import custom
 from microos._cli.exits import UNAVAILABLE
 from microos._cli.target import CommandTarget, click, print_json
@@ -38,22 +40,30 @@ def overview(target: CommandTarget) -> int:
     except UnavailableError as error:
         if target.as_json:
             raise
+        # The hints replace the remedy, which is the second half of the message.
         fact, _, _ = str(error).partition("; ")
         click.echo(f"{escape_for_terminal(fact)}\n{NO_NODE_HINTS}")
         return UNAVAILABLE
+
     if target.as_json:
         summary = {name: status[name] for name in ("members_alive", "members_dead", "leader")}
         print_json({**summary, "services": services, "problems": problems})
         return 0
-    facts = [f"{status['members_alive']} nodes" if status["members_alive"] != 1 else "1 node"]
-    if status["members_dead"]:
-        facts.append(f"{status['members_dead']} dead")
-    if services is not None:
-        facts.append(f"{services} services" if services != 1 else "1 service")
-    facts.append(f"leader {status['leader']}" if status["leader"] else "no leader")
-    click.echo(escape_for_terminal(f"cluster {target.cluster}: {', '.join(facts)}"))
+    click.echo(escape_for_terminal(f"cluster {target.cluster}: {_describe(status, services)}"))
     target.render("doctor", problems[:PROBLEMS_MAX])
     if len(problems) > PROBLEMS_MAX:
         click.echo(f"and {len(problems) - PROBLEMS_MAX} more: microos doctor")
     click.echo(NEXT_STEP_HINTS)
     return 0
+
+
+def _describe(status: dict[str, Any], services: int | None) -> str:
+    """Return a line such as `3 nodes, 1 dead, 2 services, leader a`."""
+    alive = status["members_alive"]
+    facts = ["1 node" if alive == 1 else f"{alive} nodes"]
+    if status["members_dead"]:
+        facts.append(f"{status['members_dead']} dead")
+    if services is not None:
+        facts.append("1 service" if services == 1 else f"{services} services")
+    facts.append(f"leader {status['leader']}" if status["leader"] else "no leader")
+    return ", ".join(facts)

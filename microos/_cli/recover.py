@@ -73,6 +73,7 @@ def main(arguments: Sequence[str]) -> int:
         )
     is_confirmed = options.yes and not options.dry_run
     try:
+        # Without confirmation, this only inspects the log, so the user sees it before deciding.
         report = run(confirmed=is_confirmed)
         _print_lines(_describe_log(report))
         if options.dry_run:
@@ -82,10 +83,7 @@ def main(arguments: Sequence[str]) -> int:
             if sys.stdin is None or not sys.stdin.isatty():
                 sys.stderr.write(f"{PROGRAM}: {WARNING}; pass --yes to confirm\n")
                 return USAGE
-            sys.stderr.write(f"Warning: {WARNING}. Continue? [y/N]: ")
-            sys.stderr.flush()
-            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-                raise MicroosError("aborted; nothing was changed")
+            _ask_for_confirmation()
             report = run(confirmed=True)
     except MicroosError as error:
         return report_error(PROGRAM, error)
@@ -95,6 +93,13 @@ def main(arguments: Sequence[str]) -> int:
         _restore_owner(options.data_dir)
     _print_lines(_describe_next_steps(report))
     return 0
+
+
+def _ask_for_confirmation() -> None:
+    sys.stderr.write(f"Warning: {WARNING}. Continue? [y/N]: ")
+    sys.stderr.flush()
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise MicroosError("aborted; nothing was changed")
 
 
 def _describe_log(report: RecoveryReport) -> Iterator[str]:
@@ -131,7 +136,9 @@ def _print_lines(lines: Iterable[str]) -> None:
 def _restore_owner(folder: Path) -> None:
     """When running as root, restore the ownership of new files to the data directory's owner."""
     owner = folder.stat()
-    for path in folder.rglob("*") if os.geteuid() == 0 else ():
+    if os.geteuid() != 0:
+        return
+    for path in folder.rglob("*"):
         status = path.lstat()
         # Skip symlinks and hard links, which the directory's owner could exploit to take ownership
         # of files outside the directory.

@@ -50,25 +50,40 @@ def route(target: CommandTarget, service: str | None, shares: Sequence[str], cle
       microos route explain orders.place
     """
     if service == "explain" and shares and not clear:
-        if len(shares) > 1:
-            raise click.UsageError("explain requires exactly one SERVICE.FUNCTION argument")
-        target.run("explain", endpoint=word_type(parse_endpoint)(shares[0]))
+        _explain(target, shares)
         return
     if service is None and clear:
         raise click.UsageError("--clear requires a SERVICE argument")
     if clear and shares:
         raise click.UsageError("SHARES and --clear are mutually exclusive")
-    name = (service or "").partition("@")[0]
+    name, _, _ = (service or "").partition("@")
     if shares or clear:
         split = dict(map(parse_share, shares))
         target.call("route", service=service, shares=split)
-        # A version may be assigned a traffic share before its first instance starts, so an unknown
-        # version only triggers a warning.
-        instances = target.call("instances", service=name)
-        versions = {row["version"] for row in instances}
-        labels = {f"{key}={value}" for row in instances for key, value in row["labels"].items()}
-        for rule in sorted(split.keys() - versions - labels):
-            kind, known = ("with label", labels) if "=" in rule else ("of version", versions)
-            hint = f"; available: {', '.join(sorted(known))}" if known else ""
-            click.echo(f"{name} has no instance {kind} {rule} yet{hint}", err=True)
+        _warn_of_unmatched_rules(target, name, set(split))
     target.run("routes", service=name)
+
+
+def _explain(target: CommandTarget, endpoints: Sequence[str]) -> None:
+    if len(endpoints) > 1:
+        raise click.UsageError("explain requires exactly one SERVICE.FUNCTION argument")
+    target.run("explain", endpoint=word_type(parse_endpoint)(endpoints[0]))
+
+
+def _warn_of_unmatched_rules(target: CommandTarget, service: str, rules: set[str]) -> None:
+    # A version may be assigned a traffic share before its first instance starts, so an unknown
+    # version only triggers a warning.
+    versions = set()
+    labels: set[str] = set()
+    for instance in target.call("instances", service=service):
+        versions.add(instance["version"])
+        labels.update(f"{key}={value}" for key, value in instance["labels"].items())
+    for rule in sorted(rules - versions - labels):
+        if "=" in rule:
+            kind = "with label"
+            available = labels
+        else:
+            kind = "of version"
+            available = versions
+        hint = f"; available: {', '.join(sorted(available))}" if available else ""
+        click.echo(f"{service} has no instance {kind} {rule} yet{hint}", err=True)

@@ -15,9 +15,10 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import partial
 from inspect import unwrap
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
+from microos._base.callbacks import do_nothing
 from microos._base.types import Address
 from microos._cli import daemon
 from microos._cli.exits import INTERRUPTED, USAGE, report_error
@@ -122,17 +123,21 @@ def main(arguments: Sequence[str]) -> int:
         return report_error(PROGRAM, error)
     if options.print_settings:
         return daemon.print_settings(PROGRAM, settings)
-    logs = partial(daemon.start_logging, settings, as_json=options.json_log, level=logging.INFO)
+
+    start_logging = partial(
+        daemon.start_logging, settings, as_json=options.json_log, level=logging.INFO
+    )
     process = ServiceProcess(
         options.targets,
         settings,
-        partial(logs, options.log_file),
-        options.front_end,
-        options.middleware,
-        options.http,
+        start_logging=partial(start_logging, options.log_file),
+        front_end=options.front_end,
+        middleware=options.middleware,
+        http=options.http,
     )
     if options.workers is None:
-        return process(None)
+        return process(link=None)
+
     if options.http is not None:
         # All workers accept from one socket, so the health endpoints respond as long as any of them
         # runs.
@@ -140,9 +145,10 @@ def main(arguments: Sequence[str]) -> int:
             process = replace(process, http=listen(options.http))
         except MicroosError as error:
             return report_error(PROGRAM, error)
-    logs(daemon.NO_FILE)
+    workers = [Worker(str(number), process) for number in range(1, options.workers + 1)]
+    start_logging(daemon.NO_FILE)
     try:
-        return _WorkerPool([Worker(str(n + 1), process) for n in range(options.workers)]).run()
+        return _WorkerPool(workers).run()
     finally:
         uninstall()
 
@@ -172,6 +178,7 @@ class ServiceProcess:
         except KeyboardInterrupt:
             return INTERRUPTED
         except Exception as error:
+            # An error with notes, such as one from a lifespan hook, needs its full traceback.
             if isinstance(error, MicroosError) and not hasattr(error, "__notes__"):
                 return report_error(PROGRAM, error)
             sys.stderr.write(format_failure(error))
@@ -185,49 +192,35 @@ class ServiceProcess:
 
         from microos._execution.portal.front_ends import same_loop_adapter
         from microos._startup.open import opener
-        from microos.service._service import Service
-        from microos.trace._instrumentation import instrument
 
-        if self.targets:
-            instrument(self.settings.trace)  # The modules may connect to a database on import.
-        services = [
-            import_target(target, "a microos.Service", lambda found: isinstance(found, Service))
-            for target in self.targets
-        ]
-        names = [service.name for service in services]
-        if duplicate := next((name for name in names if names.count(name) > 1), None):
-            raise SettingsError([f"the service {duplicate!r} is listed twice; list it only once"])
+        services = self._import_services()
         middleware = [import_target(target, "a function", callable) for target in self.middleware]
         front_end = self.front_end or choose_front_end(services, middleware)
         open_node = opener(
-            services, (), self.settings, middleware, None, False, may_share=self.may_share
+            services,
+            seeds=(),
+            settings=self.settings,
+            middleware=middleware,
+            observe=None,
+            client=False,
+            may_share=self.may_share,
         )
         server = daemon.http_server(self.http)
+        on_open = partial(self._on_open, services, front_end, link)
         requests = StopRequests() if link is None else link.requests
-        requests.callbacks.append(lambda: exit_soon() if requests.abort else None)
 
-        async def on_open(node: Node) -> None:
-            async def report_ready() -> None:
-                await (wait_running(node) if self.waits_for_schedules else node.wait_ready())
-                if names:
-                    fields = {"services": ",".join(names), "front_end": front_end}
-                    log_node_event(record("info", "service.ready", fields))
-                if link is not None:
-                    link.report("ready", node.http_token)
-                    await node.wait_left()
-                    link.report("left")
+        def exit_soon_if_aborted() -> None:
+            if requests.abort:
+                exit_soon()
 
-            if link is not None:
-                features_of(node).health_endpoints.unready_workers = lambda: link.unready_workers
-                link.report("opened")
-            features_of(node).kernel.tasks.spawn(report_ready)
+        requests.callbacks.append(exit_soon_if_aborted)
 
         async def serve(make_adapter: AdapterFactory) -> int:
             try:
                 manager = open_node(make_adapter)
                 return await daemon.serve(manager, requests, server, on_open, cancels_open=True)
             finally:
-                if not requests.abort:
+                if not requests.abort:  # An abort has started the timer, and this would reset it.
                     exit_soon()
 
         if link is not None:
@@ -239,6 +232,48 @@ class ServiceProcess:
             if front_end == "trio":
                 return trio.run(serve, same_loop_adapter)
             return trio.run(serve, lambda portal, threads: threads)
+
+    def _import_services(self) -> list[Service]:
+        # Deferred for the reason that `_serve` gives.
+        from microos.service._service import Service
+        from microos.trace._instrumentation import instrument
+
+        if self.targets:
+            instrument(self.settings.trace)  # The modules may connect to a database on import.
+        services = [
+            import_target(target, "a microos.Service", lambda value: isinstance(value, Service))
+            for target in self.targets
+        ]
+        names = [service.name for service in services]
+        for name in names:
+            if names.count(name) > 1:
+                raise SettingsError([f"the service {name!r} is listed twice; list it only once"])
+        return services
+
+    async def _on_open(
+        self, services: Sequence[Service], front_end: str, link: WorkerLink | None, node: Node
+    ) -> None:
+        """Report the node's progress, from now on, to the log and to the supervisor, if any."""
+
+        async def report_ready() -> None:
+            if self.waits_for_schedules:
+                await wait_running(node)
+            else:
+                await node.wait_ready()
+            if services:
+                names = ",".join(service.name for service in services)
+                fields = {"services": names, "front_end": front_end}
+                log_node_event(record("info", "service.ready", fields))
+            if link is not None:
+                link.report("ready", node.http_token)
+                await node.wait_left()
+                link.report("left")
+
+        if link is not None:
+            features_of(node).health_endpoints.unready_workers = lambda: link.unready_workers
+            link.report("opened")
+        # Waiting here instead would keep a node that never becomes ready from being stopped.
+        features_of(node).kernel.tasks.spawn(report_ready)
 
 
 def choose_front_end(services: Sequence[Service], middleware: Sequence[Any] = ()) -> str:
@@ -260,7 +295,7 @@ def choose_front_end(services: Sequence[Service], middleware: Sequence[Any] = ()
             # Lazy proxies, such as Flask's `request`, raise when an attribute is accessed.
             if issubclass(type(value), ModuleType):
                 imported.add(value.__name__.partition(".")[0])
-            elif issubclass(type(value), (type, type(unwrap))):
+            elif issubclass(type(value), (type, FunctionType)):
                 imported.add(str(value.__module__).partition(".")[0])
     return "trio" if "trio" in imported and "asyncio" not in imported else "asyncio"
 
@@ -275,7 +310,7 @@ def _run_with_asyncio(
     def receiving_signals(loop: Any) -> AbstractContextManager[object]:
         # This only makes signals wake the loop. Its own handlers wouldn't run while it is blocked.
         for number in STOP_SIGNALS:
-            loop.add_signal_handler(number, int)
+            loop.add_signal_handler(number, do_nothing)
         return requests.from_signals()
 
     return run_beside_asyncio(serve, receiving_signals)
@@ -307,20 +342,25 @@ class _WorkerPool(Supervisor):
 
     def on_exit(self, worker: Worker, code: int) -> None:
         if self.is_stopping:
-            if -code not in STOP_SIGNALS:  # Otherwise, the worker was stopped while it started.
-                self.exit_code = self.exit_code or (1 if code < 0 else code)
+            # A stop signal only kills a worker that is still starting, which isn't a failure.
+            if -code not in STOP_SIGNALS and not self.exit_code:
+                self.exit_code = 1 if code < 0 else code
             return
+
         fields: dict[str, Any] = {"worker": worker.name, "reason": describe_exit(code)}
-        if self._is_known_to_start:
-            log_node_event(record("warning", "worker.exited", fields | {"delay": worker.restart()}))
-            if not worker.is_ready:
-                # It announced no service, so only a sibling can tell the cluster about the failure.
-                for sibling in [each for each in self.workers if each.is_ready][:1]:
-                    sibling.send(record("error", "worker.failed_to_start", fields))
-        else:
+        if not self._is_known_to_start:
             log_node_event(record("error", "worker.failed_to_start", fields))
             self.exit_code = max(code, 1)
             self._stop()
+            return
+
+        delay = worker.restart()
+        log_node_event(record("warning", "worker.exited", fields | {"delay": delay}))
+        if not worker.is_ready:
+            # It announced no service, so only a sibling can tell the cluster about the failure.
+            sibling = next((each for each in self.workers if each.is_ready), None)
+            if sibling is not None:
+                sibling.send(record("error", "worker.failed_to_start", fields))
 
     def on_turn(self) -> None:
         unready = sum(not worker.is_ready for worker in self.workers)

@@ -14,7 +14,8 @@ def signal_handlers(handlers: Mapping[int, Any]) -> Iterator[None]:
     """Install signal handlers, and restore the previous ones when the block exits."""
     with ExitStack() as stack:
         for number, handler in handlers.items():
-            stack.callback(signal.signal, number, signal.signal(number, handler))
+            previous = signal.signal(number, handler)
+            stack.callback(signal.signal, number, previous)
         yield
 
 

@@ -68,6 +68,7 @@ class WorkerLink:
             self._connection.send((event, detail))
 
     def listen(self) -> None:
+        """Follow the supervisor's commands. This method runs in a thread of its own."""
         with suppress(EOFError, OSError):
             while True:
                 match self._connection.recv():
@@ -81,6 +82,7 @@ class WorkerLink:
                         self.unready_workers = count
                     case LogRecord() as event:
                         log_node_event(event, emit=False)
+        # The pipe has closed, so the supervisor is gone, and nobody else would stop this worker.
         os.kill(os.getpid(), signal.SIGTERM)
         self.on_orphaned()
 
@@ -88,7 +90,8 @@ class WorkerLink:
 def _run_worker(
     main: Callable[[WorkerLink], int], control: Connection, output: Connection | None
 ) -> None:
-    os.setsid()
+    """Set up a new worker process, and exit with the code that `main` returns."""
+    os.setsid()  # Leave the terminal's process group, so that Ctrl-C reaches only the supervisor.
     os.set_inheritable(control.fileno(), False)
     if output is not None:
         with output:
@@ -96,7 +99,7 @@ def _run_worker(
             os.dup2(output.fileno(), 2)
     for number in STOP_SIGNALS:  # Until it serves, a worker has nothing to clean up.
         signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # `Supervisor._start` blocked them.
     link = WorkerLink(control)
     threading.Thread(target=link.listen, name="microos-supervisor", daemon=True).start()
     try:
@@ -140,7 +143,8 @@ class Worker:
 
     def stop(self, *, timeout: float = inf, command: str = "stop") -> None:
         """Stop the process without restarting it, and kill it after `timeout` seconds."""
-        self.start_at, self.is_stopping = inf, True
+        self.start_at = inf
+        self.is_stopping = True
         if self.process is not None:
             self.kill_at = min(self.kill_at, time.monotonic() + timeout)
             self.send(command)
@@ -211,10 +215,13 @@ class Supervisor:
 
     @contextmanager
     def _receiving_signals(self) -> Iterator[None]:
+        # SIGCHLD only has to wake the loop, but the wakeup descriptor requires a handler for that.
         handlers: dict[int, Any] = {signal.SIGCHLD: lambda *_: None}
-        for number in (*STOP_SIGNALS, signal.SIGHUP):
-            if number in STOP_SIGNALS or signal.getsignal(number) != signal.SIG_IGN:  # nohup
-                handlers[number] = lambda number, _: self._signals.append(number)
+        stop_signals = list(STOP_SIGNALS)
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` has it ignored.
+            stop_signals.append(signal.SIGHUP)
+        for number in stop_signals:
+            handlers[number] = lambda number, _: self._signals.append(number)
         previous = signal.set_wakeup_fd(self._waker, warn_on_full_buffer=False)
         try:
             with signal_handlers(handlers):
@@ -228,30 +235,47 @@ class Supervisor:
                 self._start(worker)
             elif worker.kill_at <= time.monotonic():
                 worker.kill()
-        due = min(each.kill_at if each.process else each.start_at for each in self.workers)
-        pipes = [pipe for each in self.workers for pipe in (each.control, each.output) if pipe]
-        # The fork server's children don't send us SIGCHLD.
-        exits = [w.process.sentinel for w in self.workers if w.process and w.method != "spawn"]
-        timeout = None if due == inf else max(0.0, due - time.monotonic())
-        if self._wakeup in wait([self._wakeup, *pipes, *exits], timeout):
-            os.read(self._wakeup, 4096)
+        self._wait_for_event()
         while self._signals:
             self.on_signal(self._signals.pop(0))
         for worker in list(self.workers):
-            code = worker.process.exitcode if worker.process else None
-            self._read_output(worker, is_last=code is not None)
-            self._read_reports(worker, is_last=code is not None)
-            if code is not None:
-                worker.kill()  # Don't leave the subprocesses of a crashed worker behind.
-                worker.process = None
-                self.on_exit(worker, code)
-                worker.is_ready = False
+            self._poll(worker)
         self.on_turn()
+
+    def _wait_for_event(self) -> None:
+        """Block until there is a signal, a message, output or an exit, or a worker is due."""
+        sources: list[Any] = [self._wakeup]
+        due = inf
+        for worker in self.workers:
+            sources += [pipe for pipe in (worker.control, worker.output) if pipe]
+            if worker.process is None:
+                due = min(due, worker.start_at)
+                continue
+            due = min(due, worker.kill_at)
+            if worker.method == "forkserver":  # The fork server's children don't send us SIGCHLD.
+                sources.append(worker.process.sentinel)
+        timeout = None if due == inf else max(0.0, due - time.monotonic())
+        if self._wakeup in wait(sources, timeout):
+            os.read(self._wakeup, 4096)
+
+    def _poll(self, worker: Worker) -> None:
+        # Check for an exit before reading. The other way around, whatever the worker sent between
+        # the two steps would be lost.
+        code = worker.process.exitcode if worker.process else None
+        self._read_output(worker, is_last=code is not None)
+        self._read_reports(worker, is_last=code is not None)
+        if code is not None:
+            worker.kill()  # Don't leave the subprocesses of a crashed worker behind.
+            worker.process = None
+            self.on_exit(worker, code)
+            worker.is_ready = False  # Only now, so that `on_exit` can tell how far the worker got.
 
     def _start(self, worker: Worker) -> None:
         context: Any = multiprocessing.get_context(worker.method)
         worker.control, control = context.Pipe()
-        worker.output, output = context.Pipe(False) if self.captures_output else (None, None)
+        worker.output = output = None
+        if self.captures_output:
+            worker.output, output = context.Pipe(duplex=False)
         process = context.Process(target=_run_worker, args=(worker.main, control, output))
         # The worker inherits the mask, so an early Ctrl-C can't interrupt its imports.
         previous = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
@@ -259,14 +283,18 @@ class Supervisor:
             process.start()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+            # These are the worker's ends. While we hold them too, the pipes can't reach EOF.
             control.close()
             if output is not None:
                 output.close()
-        worker.process, worker.is_stopping = process, False
-        worker.started_at, worker.start_at = time.monotonic(), inf
+        worker.process = process
+        worker.is_stopping = False
+        worker.started_at = time.monotonic()
+        worker.start_at = inf
 
     def _read_reports(self, worker: Worker, *, is_last: bool) -> None:
-        if (control := worker.control) is None:
+        control = worker.control
+        if control is None:
             return
         while control.poll():
             try:
@@ -274,19 +302,23 @@ class Supervisor:
             except (EOFError, OSError):
                 is_last = True
                 break
-            worker.is_ready |= event == "ready"
+            if event == "ready":
+                worker.is_ready = True
             self.on_report(worker, event, detail)
         if is_last:
             control.close()
             worker.control = None
 
     def _read_output(self, worker: Worker, *, is_last: bool) -> None:
-        if (output := worker.output) is None:
+        output = worker.output
+        if output is None:
             return
         data = worker.partial_line
         if output.poll():
             chunk = os.read(output.fileno(), LINE_MAX)  # This is the capacity of a pipe.
-            data, is_last = data + chunk, is_last or not chunk
+            data += chunk
+            if not chunk:
+                is_last = True
         *lines, worker.partial_line = data.split(b"\n")
         if worker.partial_line and (is_last or len(worker.partial_line) >= LINE_MAX):
             lines.append(worker.partial_line)

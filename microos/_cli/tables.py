@@ -17,6 +17,9 @@ NODE_ID = re.compile("[0-9a-f]{32}")
 
 SHORT_ID_LENGTH = 8
 
+GAP = "  "
+"""What separates two columns."""
+
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table.
@@ -26,15 +29,30 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
     are wrapped.
     """
     cells = [[_cell(value) for value in row] for row in rows]
-    if not sys.stdout.isatty():
-        lines = [columns, *([cell.replace("\n    ", "\\n") for cell in row] for row in cells)]
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        for line in lines:
-            sys.stdout.write("  ".join(map(str.ljust, line, widths)).rstrip() + "\n")
-        sys.stdout.flush()
-        return
+    if sys.stdout.isatty():
+        _print_to_terminal(columns, cells)
+    else:
+        _print_to_pipe(columns, cells)
+
+
+def _print_to_pipe(columns: Sequence[str], cells: list[list[str]]) -> None:
+    # `escape_for_terminal` indents continuation lines, but here a row must stay on one line.
+    flattened = [[cell.replace("\n    ", "\\n") for cell in row] for row in cells]
+    lines = [columns, *flattened]
+    widths = _column_widths(lines)
+    for line in lines:
+        padded = [cell.ljust(width) for cell, width in zip(line, widths, strict=True)]
+        sys.stdout.write(GAP.join(padded).rstrip() + "\n")
+    sys.stdout.flush()
+
+
+def _column_widths(lines: Sequence[Sequence[str]]) -> list[int]:
+    return [max(map(len, column)) for column in zip(*lines, strict=True)]
+
+
+def _print_to_terminal(columns: Sequence[str], cells: list[list[str]]) -> None:
     console = Console()
-    width = sum(max(map(len, column)) + 2 for column in zip(columns, *cells, strict=True)) - 2
+    width = sum(_column_widths([columns, *cells])) + len(GAP) * (len(columns) - 1)
     if width > console.width and "NODE" in columns:
         index = columns.index("NODE")
         for row in cells:

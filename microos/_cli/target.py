@@ -98,18 +98,22 @@ class CommandTarget(NamedTuple):
         Raises:
             MicroosError: If the result shows that the requested item doesn't exist.
         """
-        operation, arguments = operations()[name], defaults(name) | arguments
+        operation = operations()[name]
+        arguments = defaults(name) | arguments
         show = operation.show or render_by_shape
-        if operation.not_found and (message := operation.not_found(result, arguments)):
+        message = operation.not_found(result, arguments) if operation.not_found else None
+        if message:
             if self.as_json:
                 print_json(result)
             if isinstance(result, dict):
                 write(missing_notice(result.get("missing", ())))
             raise MicroosError(message)
-        if isinstance(show, str):
+
+        if isinstance(show, str):  # The operation declares a template instead of a renderer.
             self.show(result, show.format_map(arguments | result))
         elif self.as_json:
             print_json(result)
+            # Notices go to standard error, so they can't get mixed up with the JSON.
             write(part for part in show(result, arguments) if isinstance(part, StderrNotice))
         else:
             write(show(result, arguments))
@@ -130,10 +134,10 @@ def configured(name: str, default: Any = "") -> Any:
     The other settings aren't validated, because they describe a node rather than this command.
     """
     errors: list[str] = []
-    given = read_file(None, errors) | read_environment(os.environ, _SETTING_TYPES)
-    if not errors and name in given:
+    values = read_file(None, errors) | read_environment(os.environ, _SETTING_TYPES)
+    if not errors and name in values:
         try:
-            return convert_field(name, _SETTING_TYPES[name], given[name]) or default
+            return convert_field(name, _SETTING_TYPES[name], values[name]) or default
         except FieldValidationError as error:
             errors.append(str(error))
     if errors:  # The file may name a cluster, so don't carry on without it.
@@ -154,8 +158,10 @@ def defaults(name: str) -> dict[str, Any]:
 
 def without_defaults(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
     """Omit arguments that equal their defaults, so that older nodes don't see unknown options."""
-    known = defaults(name)
-    return {key: value for key, value in arguments.items() if value != known.get(key, REQUIRED)}
+    default_of = defaults(name)
+    return {
+        key: value for key, value in arguments.items() if value != default_of.get(key, REQUIRED)
+    }
 
 
 def write(output: Output) -> None:
@@ -192,9 +198,12 @@ class Duration(click.FloatRange):
             seconds = parse_duration(str(value))
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        if self.min is not None and (seconds <= self.min if self.min_open else seconds < self.min):
-            bound = "more than" if self.min_open else "at least"
-            self.fail(f"expected {bound} {format_duration(self.min)}, got {value!r}", param, ctx)
+        if self.min is not None:
+            minimum = format_duration(self.min)
+            if self.min_open and seconds <= self.min:
+                self.fail(f"expected more than {minimum}, got {value!r}", param, ctx)
+            if seconds < self.min:
+                self.fail(f"expected at least {minimum}, got {value!r}", param, ctx)
         if self.max is not None and seconds > self.max:
             self.fail(f"expected at most {format_duration(self.max)}, got {value!r}", param, ctx)
         return seconds

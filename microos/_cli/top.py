@@ -16,7 +16,6 @@ import time
 import tty
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import count
 from typing import Any, NamedTuple
 
 import msgspec
@@ -55,6 +54,10 @@ CALLS = (
     TopColumn("P99", "p99_ms", _format_latency),
     TopColumn("P50", "p50_ms", _format_latency),
 )
+# The sort columns count from the name, which precedes those of `CALLS`.
+RATE_COLUMN = 1
+P99_COLUMN = 3
+
 NODES = (
     TopColumn("STATE", "state", str),
     TopColumn("CPU", "cpu", "{:.0%}".format),
@@ -70,21 +73,30 @@ def top(target: CommandTarget, *, once: bool) -> None:
         statistics = fetch_statistics(target)
         width = screen.console.width if sys.stdout.isatty() else sys.maxsize
         target.show(statistics, "\n".join(format_tables(statistics, None, width)))
-        return
+    else:
+        _display(target, screen)
+
+
+def _display(target: CommandTarget, screen: LiveScreen) -> None:
     sort: int | None = None
     help = f"q quit   1-{len(CALLS) + 1} sort by a column"
     with _full_screen(screen) as read_key:
         while True:
-            started, statistics = time.monotonic(), fetch_statistics(target)
-            pressed: str | None = ""
-            while pressed is not None:
+            refresh_at = time.monotonic() + REFRESH_INTERVAL
+            statistics = fetch_statistics(target)
+            # Redraw the same statistics after each key, until it is time to fetch new ones.
+            while True:
                 width, height = screen.console.size
-                screen.draw([*format_tables(statistics, sort, width, height - 2), "", help])
-                pressed = read_key(started + REFRESH_INTERVAL - time.monotonic())
-                if pressed == "q":
+                footer = ["", help]
+                tables = format_tables(statistics, sort, width, height - len(footer))
+                screen.draw([*tables, *footer])
+                key = read_key(refresh_at - time.monotonic())
+                if key is None:
+                    break
+                if key == "q":
                     return
-                if pressed and pressed in "12345":
-                    sort = int(pressed) - 1
+                if key in "12345":
+                    sort = int(key) - 1
 
 
 # Statistics.
@@ -94,10 +106,11 @@ def fetch_statistics(target: CommandTarget) -> dict[str, Any]:
     """Fetch the rows for the service, endpoint and node tables."""
     with target.client() as client:
         members = client.call("members")
-        known = [each["service"] for each in client.call("services")]
+        registered = [each["service"] for each in client.call("services")]
         reports = msgspec.convert(client.call("history"), TrafficHistory)
     traffic = TrafficSummary(reports, PERIODS[0], is_live=True)
-    services, nodes = dict.fromkeys([*known, *traffic.services]), []
+    services = dict.fromkeys([*registered, *traffic.services])  # Each name once, in order.
+    nodes = []
     for member in members:
         row = {"name": member["name"], "state": member["state"]}
         report = reports.nodes.get(member["name"])
@@ -130,27 +143,37 @@ def format_tables(
             services and the slowest endpoints come first.
         height: If given, the tables are truncated to fit this many lines.
     """
-    tables = (
-        ("SERVICE", _sorted(statistics["services"], 1 if sort is None else sort), CALLS),
-        ("ENDPOINT", _sorted(statistics["endpoints"], 3 if sort is None else sort), CALLS),
-        (
-            "NODE",
-            sorted(statistics["nodes"], key=lambda row: (row["state"] == "alive", row["name"])),
-            NODES,
-        ),
-    )
-    sizes = [len(rows) for _, rows, _ in tables]
-    limit = max(sizes)
-    if height is not None:
-        # Each table needs a heading, and a blank line separates it from the next.
-        room = height - 2 * len(tables) + 1 - 2 * bool(statistics["missing"])
-        limit = next(n for n in count() if n == limit or sum(min(s, n + 1) for s in sizes) > room)
-    lines: list[str] = []
-    for heading, rows, columns in tables:
-        lines += ["", *_table(heading, rows[:limit], columns, width)]
+    services = _sorted(statistics["services"], RATE_COLUMN if sort is None else sort)
+    endpoints = _sorted(statistics["endpoints"], P99_COLUMN if sort is None else sort)
+    # Nodes that aren't alive come first, so that truncation doesn't hide them.
+    nodes = sorted(statistics["nodes"], key=lambda row: (row["state"] == "alive", row["name"]))
+    footer = []
     if statistics["missing"]:
-        lines += ["", f"no response from {', '.join(statistics['missing'])}"[:width]]
-    return lines[1:]
+        footer = ["", f"no response from {', '.join(statistics['missing'])}"[:width]]
+
+    if height is not None:
+        # Each of the three tables needs a heading, and there are two blank lines between them.
+        room = height - 3 - 2 - len(footer)
+        limit = _row_limit([len(services), len(endpoints), len(nodes)], room)
+        services = services[:limit]
+        endpoints = endpoints[:limit]
+        nodes = nodes[:limit]
+    return [
+        *_table("SERVICE", services, CALLS, width),
+        "",
+        *_table("ENDPOINT", endpoints, CALLS, width),
+        "",
+        *_table("NODE", nodes, NODES, width),
+        *footer,
+    ]
+
+
+def _row_limit(sizes: Sequence[int], room: int) -> int:
+    """Return how many rows each table may keep, so that together they have at most `room`."""
+    limit = 0
+    while limit < max(sizes) and sum(min(size, limit + 1) for size in sizes) <= room:
+        limit += 1
+    return limit
 
 
 def _sorted(rows: Sequence[Row], column: int) -> list[Row]:
@@ -165,28 +188,30 @@ def _table(
     heading: str, rows: Sequence[Row], columns: Sequence[TopColumn], width: int
 ) -> list[str]:
     """Format a table to fit `width`, truncating names and dropping columns from the right."""
-    formatted = [
-        [
-            column.heading,
-            *(
-                "-" if row.get(column.field) is None else column.write(row[column.field])
-                for row in rows
-            ),
-        ]
-        for column in columns
-    ]
+    formatted = [_format_column(column, rows) for column in columns]
     # Escape the names, because they come from other nodes and may contain control characters.
     names = [heading, *(escape_for_terminal(row["name"]).replace("\n", " ") for row in rows)]
     widths = [max(map(len, column)) + 2 for column in formatted]
     while widths and width - sum(widths) < NAME_MIN:
         widths.pop()
-    first = min(max(map(len, names)), width - sum(widths))
+    name_width = min(max(map(len, names)), width - sum(widths))
     lines = []
     for number, name in enumerate(names):
-        cut = name if len(name) <= first else f"{name[: first - 1]}…"
-        cells = (each[number].rjust(size) for each, size in zip(formatted, widths, strict=False))
-        lines.append(f"{cut:<{first}}{''.join(cells)}")
+        line = name if len(name) <= name_width else f"{name[: name_width - 1]}…"
+        line = line.ljust(name_width)
+        # This leaves out the columns whose widths were dropped.
+        for cells, column_width in zip(formatted, widths, strict=False):
+            line += cells[number].rjust(column_width)
+        lines.append(line)
     return lines
+
+
+def _format_column(column: TopColumn, rows: Sequence[Row]) -> list[str]:
+    cells = [column.heading]
+    for row in rows:
+        value = row.get(column.field)
+        cells.append("-" if value is None else column.write(value))
+    return cells
 
 
 # Terminal handling.
@@ -201,8 +226,9 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
     terminal = sys.stdin.fileno()
     before = termios.tcgetattr(terminal)
 
-    def key(timeout: float) -> str | None:
-        if not select.select([terminal], [], [], max(0.0, timeout))[0]:
+    def read_key(timeout: float) -> str | None:
+        readable, _, _ = select.select([terminal], [], [], max(0.0, timeout))
+        if not readable:
             return None
         # End of file means that the terminal was closed.
         return os.read(terminal, 1).decode("ascii", "replace") or "q"
@@ -213,10 +239,10 @@ def _full_screen(screen: LiveScreen) -> Iterator[Callable[[float], str | None]]:
             tty.setcbreak(terminal)
             # Disable Ctrl-Z, because a suspended process would leave the alternate screen active.
             changed = termios.tcgetattr(terminal)
-            changed[6][termios.VSUSP] = b"\0"
+            changed[tty.CC][termios.VSUSP] = b"\0"
             termios.tcsetattr(terminal, termios.TCSANOW, changed)
             screen.start()
-            yield key
+            yield read_key
         finally:
             # The terminal may have been closed.
             with signal_handlers({signal.SIGINT: signal.SIG_IGN}), suppress(OSError, termios.error):

@@ -19,7 +19,7 @@ def suggestions(monkeypatch: pytest.MonkeyPatch, complete: Complete, response: A
     node = SimpleNamespace(
         client=lambda: nullcontext(SimpleNamespace(call=lambda operation: response))
     )
-    monkeypatch.setattr(completion, "CommandTarget", lambda *_: node)
+    monkeypatch.setattr(completion, "CommandTarget", lambda *_, **__: node)
     return complete(click.Context(click.Command("get")), click.Argument(["name"]), "")
 
 
