@@ -24,8 +24,8 @@ from __future__ import annotations
 
 import signal
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from typing import Any, TypeVar
 from urllib.parse import quote
@@ -99,19 +99,24 @@ TOKEN_SCOPE_KEY = "microos.token"
 FORM_MAX = 64 * KIB
 """The maximum size of an OAuth request's body, which anyone may send."""
 
-HEALTH_REQUESTS_MAX, HEALTH_REQUESTS_WAITING = 4, 1024
+HEALTH_REQUESTS_MAX = 4
+HEALTH_REQUESTS_WAITING = 1024
 """Limits on running and queued health requests. The queue has room for every connection."""
 
-SCRAPES_MAX, SCRAPES_WAITING = 4, 32
+SCRAPES_MAX = 4
+SCRAPES_WAITING = 32
 """Limits on running and queued scrapes of the cluster, each of which queries every node."""
 
-LOGINS_MAX, LOGINS_WAITING = 8, 64
+LOGINS_MAX = 8
+LOGINS_WAITING = 64
 """Limits on running and queued OAuth requests, so that they can't exhaust the thread pool."""
 
-ACTIONS_MAX, ACTIONS_WAITING = 64, 256
+ACTIONS_MAX = 64
+ACTIONS_WAITING = 256
 """Limits on running and queued API requests that call a service, write data or publish."""
 
-READS_MAX, READS_WAITING = 32, 256
+READS_MAX = 32
+READS_WAITING = 256
 """Limits on running and queued API reads, which can block on unresponsive nodes."""
 
 LOGINS_PER_CLIENT = 32
@@ -139,64 +144,14 @@ def create_app(node: Any = None) -> Starlette:
     def get_node() -> Any:
         return blocking.current_node() if node is None else node
 
-    # Health endpoints have their own threads, so that a flood of other requests can't delay them.
-    health_threads = SlowRequestThreads(HEALTH_REQUESTS_MAX, HEALTH_REQUESTS_WAITING)
-
-    async def health(name: str, request: Request) -> Response:
-        try:
-            return _response(
-                await health_threads.run(partial(check_health, name, get_node, has_details=True))
-            )
-        except OverloadedError as error:
-            return _response(health_response(hide_error(error)))
-
-    scrapes = SlowRequestThreads(SCRAPES_MAX, SCRAPES_WAITING)
-
-    async def cluster_metrics(request: Request) -> Response:
-        try:
-            scrape = partial(scrape_cluster, request.scope, request.headers, get_node)
-            return _response(await scrapes.run(lambda: scrape(handle_of_node(get_node()))))
-        except (UnauthorizedError, OverloadedError) as error:
-            return _failure(error)
-        except (MicroosError, RuntimeError) as error:
-            return _failure(UnavailableError(hide_error(error)))
-
-    console = Console()
-
-    def page(request: Request) -> Response:
-        try:
-            provider = features_of(handle_of_node(get_node())).auth_driver.issuer.provider
-        except (MicroosError, RuntimeError):  # The page reports this with its first API request.
-            provider = None
-        return _response(console.page(provider))
-
-    def file(request: Request) -> Response:
-        return _response(console.file(**request.path_params))
-
-    def log_in(request: Request) -> Response:
-        try:
-            return _response(log_in_owner(request.scope, get_node))
-        except UnauthorizedError as error:
-            return _failure(error)
-        except (MicroosError, RuntimeError) as error:
-            return _failure(UnavailableError(hide_error(error)))
-
+    monitoring = _MonitoringApp(get_node)
+    api = Router(_AdminApi(get_node).routes(), redirect_slashes=False)
     return Starlette(
         routes=[
-            *[Route(f"/health/{name}", partial(health, name)) for name in HEALTH_ENDPOINTS],
-            Route("/metrics", lambda request: _response(scrape_process(request.headers))),
-            Route("/metrics/cluster", cluster_metrics),
-            Mount(
-                "/api/v1", GuardMiddleware(Router(_api(get_node), redirect_slashes=False), get_node)
-            ),
+            *monitoring.routes(),
+            Mount("/api/v1", GuardMiddleware(api, get_node)),
             *OAuthApp(get_node).routes(),
-            Route("/", page),
-            Route("/console/login", log_in, methods=["POST"]),
-            Route(
-                "/console/{digest}/{name:path}",
-                file,
-                middleware=[Middleware(GZipMiddleware)],
-            ),
+            *_ConsoleApp(get_node).routes(),
         ],
         middleware=[Middleware(_hide_from_application_telemetry)],
         exception_handlers={
@@ -205,6 +160,77 @@ def create_app(node: Any = None) -> Starlette:
             ClientDisconnect: lambda request, error: Response(status_code=400),
         },
     )
+
+
+class _MonitoringApp:
+    """Serves the health endpoints and the metrics."""
+
+    def __init__(self, get_node: Callable[[], Any]) -> None:
+        self._get_node = get_node
+        # Health endpoints have their own threads, so that a flood of other requests can't delay
+        # them.
+        self._health_threads = SlowRequestThreads(HEALTH_REQUESTS_MAX, HEALTH_REQUESTS_WAITING)
+        self._scrape_threads = SlowRequestThreads(SCRAPES_MAX, SCRAPES_WAITING)
+
+    def routes(self) -> list[BaseRoute]:
+        return [
+            *[Route(f"/health/{name}", partial(self._health, name)) for name in HEALTH_ENDPOINTS],
+            Route("/metrics", lambda request: _response(scrape_process(request.headers))),
+            Route("/metrics/cluster", self._cluster_metrics),
+        ]
+
+    async def _health(self, name: str, request: Request) -> Response:
+        check = partial(check_health, name, self._get_node, has_details=True)
+        try:
+            return _response(await self._health_threads.run(check))
+        except OverloadedError as error:
+            return _response(health_response(hide_error(error)))
+
+    async def _cluster_metrics(self, request: Request) -> Response:
+        def scrape() -> RawResponse:
+            node = handle_of_node(self._get_node())  # This blocks while a lazy node opens.
+            return scrape_cluster(request.scope, request.headers, self._get_node, node)
+
+        try:
+            return _response(await self._scrape_threads.run(scrape))
+        except (UnauthorizedError, OverloadedError) as error:
+            return _failure(error)
+        except (MicroosError, RuntimeError) as error:
+            return _hidden_failure(error)
+
+
+class _ConsoleApp:
+    """Serves the web console. The handlers may block, so Starlette runs them in its thread pool."""
+
+    def __init__(self, get_node: Callable[[], Any]) -> None:
+        self._get_node = get_node
+        self._console = Console()
+
+    def routes(self) -> list[BaseRoute]:
+        compression = Middleware(GZipMiddleware)
+        return [
+            Route("/", self._page),
+            Route("/console/login", self._log_in, methods=["POST"]),
+            Route("/console/{digest}/{name:path}", self._file, middleware=[compression]),
+        ]
+
+    def _page(self, request: Request) -> Response:
+        try:
+            provider = features_of(handle_of_node(self._get_node())).auth_driver.issuer.provider
+        except (MicroosError, RuntimeError):  # The page reports this with its first API request.
+            provider = None
+        return _response(self._console.page(provider))
+
+    def _file(self, request: Request) -> Response:
+        return _response(self._console.file(**request.path_params))
+
+    def _log_in(self, request: Request) -> Response:
+        try:
+            return _response(log_in_owner(request.scope, self._get_node))
+        except UnauthorizedError as error:
+            return _failure(error)
+        except (MicroosError, RuntimeError) as error:
+            return _hidden_failure(error)
 
 
 def _hide_from_application_telemetry(app: ASGIApp) -> ASGIApp:
@@ -251,7 +277,8 @@ class SlowRequestThreads:
         Raises:
             OverloadedError: If the queue is full, or no thread is free within `QUEUE_TIMEOUT`.
         """
-        borrower, has_thread = object(), False
+        borrower = object()
+        has_thread = False
         if self._limiter.statistics().tasks_waiting < self._waiting:
             with anyio.move_on_after(QUEUE_TIMEOUT):
                 await self._limiter.acquire_on_behalf_of(borrower)
@@ -259,6 +286,8 @@ class SlowRequestThreads:
         if not has_thread:
             raise OverloadedError("too many concurrent requests of this type; try again later")
         try:
+            # We already hold a permit. A limiter of its own keeps the call from also taking one
+            # from anyio's default pool, which the rest of the application depends on.
             return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1))
         finally:
             self._limiter.release_on_behalf_of(borrower)
@@ -301,36 +330,46 @@ class OAuthApp:
         try:
             # Read the body first, so that slow uploads don't count as pending logins.
             body = await read_body(request, FORM_MAX)
-            if "x-forwarded-for" in request.headers:
-                node = await run_in_threadpool(lambda: handle_of_node(self._get_node()))
-                proxies = features_of(node).kernel.settings.http.trusted_proxies
-                request = Request(forwarded_scope(request.scope, proxies))
+            request = await self._as_sent_by_client(request)
         except LimitError as error:
             return _failure(error)
         except (MicroosError, RuntimeError) as error:
-            return _failure(UnavailableError(hide_error(error)))
+            return _hidden_failure(error)
+
         host = peer_of(request.scope)
-        client = client_of(host)
+        try:
+            with self._counting_as_pending(client_of(host)):
+                oauth_request = oauth.OAuthRequest(
+                    method=request.method,
+                    url=str(request.url.replace(query="")),
+                    query=request.url.query,
+                    headers=request.headers,
+                    host=host,
+                    body=body,
+                )
+                return _response(await self._threads.run(partial(function, oauth_request)))
+        except MicroosError as error:
+            return _failure(error)
+
+    async def _as_sent_by_client(self, request: Request) -> Request:
+        """Return the request with the client and scheme that the trusted proxies report."""
+        if "x-forwarded-for" not in request.headers:
+            return request
+        node = await run_in_threadpool(lambda: handle_of_node(self._get_node()))
+        proxies = features_of(node).kernel.settings.http.trusted_proxies
+        return Request(forwarded_scope(request.scope, proxies))
+
+    @contextmanager
+    def _counting_as_pending(self, client: str) -> Iterator[None]:
         self._pending[client] += 1
         try:
             if self._pending[client] > LOGINS_PER_CLIENT:
                 raise OverloadedError("too many concurrent logins; try again later")
-            oauth_request = oauth.OAuthRequest(
-                request.method,
-                str(request.url.replace(query="")),
-                request.url.query,
-                request.headers,
-                host,
-                body,
-            )
-            found = await self._threads.run(partial(function, oauth_request))
-        except MicroosError as error:
-            return _failure(error)
+            yield
         finally:
             self._pending[client] -= 1
             if not self._pending[client]:
                 del self._pending[client]
-        return _response(found)
 
 
 class GuardMiddleware:
@@ -344,62 +383,69 @@ class GuardMiddleware:
         try:
             scope[TOKEN_SCOPE_KEY] = await run_in_threadpool(authenticate, scope, self._get_node)
         except (MicroosError, RuntimeError, ImportError) as error:
-            is_public = (
-                isinstance(error, UnauthorizedError) or getattr(error, "reason", "") == "provider"
-            )
-            response = _failure(error if is_public else UnavailableError(hide_error(error)))
+            # The client is still a stranger, so it learns only why it was denied, or that the
+            # external provider is at fault.
+            is_denial = isinstance(error, UnauthorizedError)
+            if is_denial or getattr(error, "reason", "") == "provider":
+                response = _failure(error)
+            else:
+                response = _hidden_failure(error)
             if response.status_code == 401:
                 response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
             await response(scope, receive, send)
             return
         # Path parameters may contain slashes, so route on the raw path, in which `%2F` is still
         # encoded.
-        root, raw = scope["root_path"], scope["raw_path"].decode("ascii")
-        scope["path"] = root + raw[len(quote(root)) :]
+        root = scope["root_path"]
+        raw_path = scope["raw_path"].decode("ascii")
+        scope["path"] = root + raw_path[len(quote(root)) :]
         with internal_work() if scope.get("method") == "GET" else nullcontext():
             await self._app(scope, receive, send)
 
 
-def _api(get_node: Callable[[], Any]) -> list[BaseRoute]:
-    """Return the routes for the admin operations, the API index and the OpenAPI document."""
-    reads, writes = (
-        SlowRequestThreads(READS_MAX, READS_WAITING),
-        SlowRequestThreads(ACTIONS_MAX, ACTIONS_WAITING),
-    )
-    exposed = bindings()
+class _AdminApi:
+    """Serves the admin operations, the API index and the OpenAPI document."""
 
-    def find_node() -> Node:
-        return handle_of_node(get_node())
+    def __init__(self, get_node: Callable[[], Any]) -> None:
+        self._get_node = get_node
+        self._read_threads = SlowRequestThreads(READS_MAX, READS_WAITING)
+        self._write_threads = SlowRequestThreads(ACTIONS_MAX, ACTIONS_WAITING)
+        self._bindings = bindings()
 
-    def index(request: Request) -> RawResponse:
-        if request.scope[TOKEN_SCOPE_KEY]:
-            caller = HttpCaller.from_request(find_node(), _api_request(request))
-            caller.wait_for(caller.authorize(operations()["status"], {}))
-        paths = [binding.path for binding in exposed if binding.method == "GET"]
-        return json_response({"paths": [*paths, "/openapi.json"]})
+    def routes(self) -> list[BaseRoute]:
+        routes: list[BaseRoute] = [
+            Route("/", partial(self._serve, self._index)),
+            Route("/openapi.json", partial(self._serve, self._describe)),
+        ]
+        for binding in self._bindings:
+            threads = self._read_threads if binding.method == "GET" else self._write_threads
+            app = OperationApp(binding, self._find_node, threads)
+            routes.append(Route(binding.path, app, methods=[binding.method]))
+        return routes
 
-    def describe(request: Request) -> RawResponse:
-        caller = HttpCaller.from_request(find_node(), _api_request(request))
-        for name in ("services", "schema"):
-            caller.wait_for(caller.authorize(operations()[name], {}))
-        endpoints = caller.wait_for(endpoint_schemas(caller.node))
-        url = request.scope["root_path"]
-        return json_response(document(exposed, endpoints, caller.node.cluster, url))
+    def _find_node(self) -> Node:
+        return handle_of_node(self._get_node())
 
-    async def serve(read: Callable[[Request], RawResponse], request: Request) -> Response:
+    async def _serve(self, read: Callable[[Request], RawResponse], request: Request) -> Response:
         try:
-            return _response(await reads.run(partial(read, request)))
+            return _response(await self._read_threads.run(partial(read, request)))
         except REQUEST_ERRORS as error:
             return _failure(error)
 
-    routes: list[BaseRoute] = [
-        Route("/", partial(serve, index)),
-        Route("/openapi.json", partial(serve, describe)),
-    ]
-    for each in exposed:
-        app = OperationApp(each, find_node, reads if each.method == "GET" else writes)
-        routes.append(Route(each.path, app, methods=[each.method]))
-    return routes
+    def _index(self, request: Request) -> RawResponse:
+        if request.scope[TOKEN_SCOPE_KEY]:  # It is empty for the node's token.
+            caller = HttpCaller.from_request(self._find_node(), _api_request(request))
+            caller.wait_for(caller.authorize(operations()["status"], {}))
+        paths = [binding.path for binding in self._bindings if binding.method == "GET"]
+        return json_response({"paths": [*paths, "/openapi.json"]})
+
+    def _describe(self, request: Request) -> RawResponse:
+        caller = HttpCaller.from_request(self._find_node(), _api_request(request))
+        for name in ("services", "schema"):  # The document reveals what these operations return.
+            caller.wait_for(caller.authorize(operations()[name], {}))
+        endpoints = caller.wait_for(endpoint_schemas(caller.node))
+        url = request.scope["root_path"]
+        return json_response(document(self._bindings, endpoints, caller.node.cluster, url))
 
 
 class OperationApp:
@@ -440,7 +486,8 @@ class OperationApp:
             )
             # Wait for the operation to start before sending the headers, so that an early error can
             # still set the status code.
-            chunks = _until_stopped(reader, await _read(reader, READ_TIMEOUT), request)
+            first_chunk = await _read(reader, READ_TIMEOUT)
+            chunks = _until_stopped(reader, first_chunk, request)
             response = StreamingResponse(chunks, headers=HEADERS, media_type="text/event-stream")
             await response(request.scope, request.receive, send)
         finally:
@@ -475,15 +522,24 @@ async def _read(reader: StreamReader, timeout: float) -> bytes:
 
 def _api_request(request: Request, body: bytes = b"") -> ApiRequest:
     scope = request.scope
-    path = scope["path"].removeprefix(scope["root_path"])
-    parameters = request.path_params, request.query_params
     return ApiRequest(
-        request.method, path, scope[TOKEN_SCOPE_KEY], request.headers, *parameters, body
+        method=request.method,
+        path=scope["path"].removeprefix(scope["root_path"]),
+        token=scope[TOKEN_SCOPE_KEY],
+        headers=request.headers,
+        names=request.path_params,
+        query=request.query_params,
+        body=body,
     )
 
 
 def _failure(error: Exception) -> Response:
     return _response(error_response(error))
+
+
+def _hidden_failure(error: Exception) -> Response:
+    """Log an error, and return a response that reveals nothing to an unauthenticated client."""
+    return _failure(UnavailableError(hide_error(error)))
 
 
 def _response(raw: RawResponse) -> Response:

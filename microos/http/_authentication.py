@@ -65,8 +65,9 @@ def authenticate_bearer(authorization: str, scope: str | None, node: Any = None)
             "authentication required; send an access token as `Authorization: Bearer TOKEN`",
             reason="no_token",
         )
-    found: Any = blocking.current_node() if node is None else node
-    identity = found.auth.verify(token.strip())
+    if node is None:
+        node = blocking.current_node()
+    identity = node.auth.verify(token.strip())
     if scope and scope not in identity.scopes:
         raise UnauthorizedError(
             f"the account {identity.name!r} is not authorized: its token lacks the scope {scope!r}"
@@ -76,15 +77,19 @@ def authenticate_bearer(authorization: str, scope: str | None, node: Any = None)
 
 def challenge(error: MicroosError, scope: str | None = None) -> tuple[int, str]:
     """Return the status code and `WWW-Authenticate` header for a denied request."""
-    # A 401 for a token that merely couldn't be verified would make the client discard it.
-    status, code = (503, "") if isinstance(error, UnavailableError) else CHALLENGES[error.reason]
+    if isinstance(error, UnavailableError):
+        # A 401 for a token that merely couldn't be verified would make the client discard it.
+        return 503, "Bearer"
+    status, code = CHALLENGES[error.reason]
+    if not code:
+        return status, "Bearer"
     values = {
         "error": code,
         "error_description": sanitize_description(str(error)),
-        "scope": scope or "",
+        "scope": scope,
     }
-    found = ", ".join(f'{name}="{value}"' for name, value in values.items() if value)
-    return status, f"Bearer {found}" if code else "Bearer"
+    parameters = ", ".join(f'{name}="{value}"' for name, value in values.items() if value)
+    return status, f"Bearer {parameters}"
 
 
 def sanitize_description(text: str) -> str:
@@ -126,21 +131,24 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
         HTTPBearer(auto_error=False, scheme_name="token"), scopes=[scope] if scope else []
     )
 
-    def checked(sent: Any = bearer) -> Any:  # FastAPI runs this in its thread pool.
+    # This takes two dependencies. Verifying blocks, so it is a `def`, which FastAPI runs in its
+    # thread pool. The identity must be set in the request's own task, which takes an `async def`.
+    def verify(sent: Any = bearer) -> Any:
+        authorization = f"Bearer {sent.credentials}" if sent else ""
         try:
-            return authenticate_bearer(f"Bearer {sent.credentials}" if sent else "", scope)
+            return authenticate_bearer(authorization, scope)
         except (UnauthorizedError, UnavailableError) as error:
             status, value = challenge(error, scope)
             raise HTTPException(status, str(error), {"WWW-Authenticate": value}) from error
 
-    account = Depends(checked)
+    verified = Depends(verify)
 
-    async def identity(request: Any, found: Any = account) -> AsyncIterator[Any]:
+    async def identity(request: Any, account: Any = verified) -> AsyncIterator[Any]:
         # In a mounted app, `router` refers to the outer app's router.
         for name in ("app", "router"):
             _RequestBoundary.install(request.scope[name])
-        with _RouteIdentity(found):  # This runs in the request's task.
-            yield found
+        with _RouteIdentity(account):
+            yield account
 
     identity.__annotations__["request"] = HTTPConnection  # FastAPI can't resolve a local import.
     return identity
@@ -207,16 +215,20 @@ class AsgiAuthMiddleware:
         try:
             identity = await asyncio.to_thread(authenticate_bearer, header, self._scope, self._node)
         except (UnauthorizedError, UnavailableError) as error:
-            status, value = challenge(error, self._scope)
-            headers = [(b"content-type", JSON), (b"www-authenticate", value.encode())]
-            if scope["type"] == "websocket":
-                await send({"type": "websocket.close", "code": 1008, "reason": str(error)[:100]})
-                return
-            await send({"type": "http.response.start", "status": status, "headers": headers})
-            await send({"type": "http.response.body", "body": _body(error)})
+            await self._deny(scope, send, error)
             return
         with acting_as(identity), serving_request(scope):
             await self._app(scope, *hide_from_server(_acting, receive, send))
+
+    async def _deny(self, scope: Message, send: Send, error: MicroosError) -> None:
+        if scope["type"] == "websocket":
+            # 1008 means "policy violation", and a close frame only has room for a short reason.
+            await send({"type": "websocket.close", "code": 1008, "reason": str(error)[:100]})
+            return
+        status, value = challenge(error, self._scope)
+        headers = [(b"content-type", JSON), (b"www-authenticate", value.encode())]
+        await send({"type": "http.response.start", "status": status, "headers": headers})
+        await send({"type": "http.response.body", "body": _body(error)})
 
 
 class WsgiAuthMiddleware:
@@ -255,16 +267,17 @@ class WsgiAuthMiddleware:
             return [_body(error)]
         # Run the request in a copied context, so that its identity doesn't leak into later requests
         # on the same thread.
-        context, acting = copy_context(), acting_as(identity)
+        context = copy_context()
+        acting = acting_as(identity)
         context.run(acting.__enter__)
         context.run(current_request.set, environment)
         try:
-            return _WsgiResponseBody(
-                context.run(self._app, environment, start_response), context, acting
-            )
+            parts = context.run(self._app, environment, start_response)
         except BaseException:
             end_acting(acting)
             raise
+        # The request isn't over until the server closes the body, which then ends the identity.
+        return _WsgiResponseBody(parts, context, acting)
 
 
 class _WsgiResponseBody:
@@ -286,7 +299,8 @@ class _WsgiResponseBody:
     def close(self) -> None:
         """Finish the request. Called by the WSGI server."""
         try:
-            self._context.run(getattr(self._parts, "close", tuple))
+            if hasattr(self._parts, "close"):
+                self._context.run(self._parts.close)
         finally:
             end_acting(self._acting)
 

@@ -131,6 +131,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
     do_GET = do_POST = do_PUT = do_DELETE = _handle
 
     def _route(self) -> RawResponse | None:
+        """Return the response, or None if it was a stream, which has already been sent."""
         path, _, query = self.path.partition("?")
         server = self.server
         if (self.command, path) == ("POST", "/console/login"):
@@ -141,23 +142,33 @@ class _RequestHandler(BaseHTTPRequestHandler):
             if file := re.fullmatch("/console/([^/]+)/(.+)", path):
                 return server.console.file(*file.groups())
         for pattern, binding, endpoint in server.routes:
-            if binding.method == self.command and (match := pattern.fullmatch(path)):
-                token = authenticate(self._scope(), lambda: server.node)
-                check_scope(token, binding.operation.scope)
-                request = ApiRequest(
-                    self.command,
-                    path.removeprefix(API),
-                    token,
-                    {name.lower(): value for name, value in self.headers.items()},
-                    match.groupdict(),
-                    dict(parse_qsl(query, keep_blank_values=True)),
-                    self._body(binding),
-                )
-                if not binding.is_event_stream:
-                    return endpoint.respond(request)
-                self._stream(endpoint, request)
-                return None
+            if binding.method != self.command:
+                continue
+            match = pattern.fullmatch(path)
+            if match is None:
+                continue
+            request = self._api_request(binding, path, match.groupdict(), query)
+            if not binding.is_event_stream:
+                return endpoint.respond(request)
+            self._stream(endpoint, request)
+            return None
         raise RejectedError(f"{self.command} {path}: no such endpoint", reason="unknown_endpoint")
+
+    def _api_request(
+        self, binding: HttpBinding, path: str, names: dict[str, str], query: str
+    ) -> ApiRequest:
+        """Authenticate the request, and only then read its body."""
+        token = authenticate(self._scope(), lambda: self.server.node)
+        check_scope(token, binding.operation.scope)
+        return ApiRequest(
+            method=self.command,
+            path=path.removeprefix(API),
+            token=token,
+            headers={name.lower(): value for name, value in self.headers.items()},
+            names=names,
+            query=dict(parse_qsl(query, keep_blank_values=True)),
+            body=self._body(binding),
+        )
 
     def _scope(self) -> dict[str, Any]:
         """Return the parts of an ASGI scope that the guard looks at."""

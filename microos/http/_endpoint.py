@@ -55,7 +55,8 @@ from microos.http._responses import (
 
 T = TypeVar("T")
 
-READ_TIMEOUT, WRITE_TIMEOUT = 2.0, 5.0
+READ_TIMEOUT = 2.0
+WRITE_TIMEOUT = 5.0
 """The timeouts for read and write operations, in seconds."""
 
 BODY_MAX = 2 * MIB
@@ -137,7 +138,8 @@ class HttpCaller(AdminCaller):
         kernel = features_of(node).kernel
         timeout = READ_TIMEOUT if request.method in ("GET", "HEAD") else WRITE_TIMEOUT
         caller = cls(node, kernel.runtime.clock, kernel.access, timeout, request.token)
-        caller.headers, caller.path = request.headers, request.path
+        caller.headers = request.headers
+        caller.path = request.path
         return caller
 
     async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Actor:
@@ -202,23 +204,26 @@ class OperationEndpoint:
         self._reject_unused(request)
         if not self._binding.has_body:
             types = {name: each.type for name, each in self._operation.parameters.items()}
-            given = {k: _parse_query(v, types.get(k)) for k, v in request.query.items()}
+            arguments = {
+                name: _parse_query(text, types.get(name)) for name, text in request.query.items()
+            }
         elif self._operation.cloudevents:
-            given = {"events": _parse_events(request)}
+            arguments = {"events": _parse_events(request)}
         else:
             try:
-                given = msgspec.json.decode(request.body, type=dict[str, Any])
+                arguments = msgspec.json.decode(request.body, type=dict[str, Any])
             except DECODE_ERRORS as error:
                 raise RejectedError(f"the request body must be a JSON object: {error}") from error
-        if repeated := given.keys() & request.names:
+        if repeated := arguments.keys() & request.names:
             raise RejectedError(
                 f"{', '.join(sorted(repeated))} is already specified in the URL path"
             )
-        return given | {name: unquote(value) for name, value in request.names.items()}
+        return arguments | {name: unquote(value) for name, value in request.names.items()}
 
     def _reject_unused(self, request: ApiRequest) -> None:
         """Reject input that a write would ignore, since it may be meant as a precondition."""
-        method, headers = self._binding.method, request.headers
+        method = self._binding.method
+        headers = request.headers
         if self._binding.has_body and request.query:
             raise RejectedError(
                 f"{method} does not accept a query string; send the parameters in the body"
@@ -234,12 +239,12 @@ class OperationEndpoint:
             )
 
     def _respond(self, request: ApiRequest) -> RawResponse:
-        operation, arguments = self._operation, self._arguments(request)
-        caller, is_read = (
-            HttpCaller.from_request(self._get_node(), request),
-            self._binding.method == "GET",
-        )
+        operation = self._operation
+        is_read = self._binding.method == "GET"
+        arguments = self._arguments(request)
+        caller = HttpCaller.from_request(self._get_node(), request)
         result, meta = caller.wait_for(self._invoke(caller, arguments))
+
         if operation.cloudevents and not is_read:
             return RawResponse(204, HEADERS)
         if operation.cloudevents:
@@ -247,18 +252,20 @@ class OperationEndpoint:
             return json_response(events, media_type=cloudevents.BATCH)
         if is_read and operation.is_absent(result):
             raise RejectedError(f"{unquote(caller.path)} does not exist", reason="unknown_endpoint")
-        response = json_response(
-            {"meta": meta, "data": result} if operation.has_envelope else result
-        )
+
+        content = {"meta": meta, "data": result} if operation.has_envelope else result
+        response = json_response(content)
         if self._version_reader and hasattr(result, "version"):
-            response.headers["ETag"] = tag = f'"{result.version}"'
+            tag = f'"{result.version}"'
+            response.headers["ETag"] = tag
             if is_read and tag in request.headers.get("if-none-match", ""):
                 return RawResponse(304, {**HEADERS, "ETag": tag})
         return response
 
     async def _invoke(self, caller: HttpCaller, arguments: dict[str, Any]) -> tuple[Any, Any]:
         """Return a request's result and response metadata. This runs in the node's thread."""
-        started, items = time.monotonic(), list[Any]()
+        started = time.monotonic()
+        items: list[Any] = []
 
         async def collect(item: Any) -> None:
             items.append(item)
@@ -267,31 +274,40 @@ class OperationEndpoint:
         if self._version_reader and self._binding.is_conditional:
             arguments |= await self._precondition(caller, arguments)
         result = await self._operation.invoke(caller, arguments)
-        duration = round(1000 * (time.monotonic() - started), 1)
-        meta = ResponseMeta(caller.node.name, milliseconds(time.time()), duration)
+        duration_ms = round(1000 * (time.monotonic() - started), 1)
+        meta = ResponseMeta(caller.node.name, milliseconds(time.time()), duration_ms)
         if self._binding.method == "GET":
             self._add_coverage(meta, caller.node, getattr(result, "missing", caller.missing))
-        return items if self._operation.is_stream else result, meta
+        if self._operation.is_stream:
+            return items, meta
+        return result, meta
 
     def _add_coverage(
         self, meta: ResponseMeta, node: Node, missing: tuple[str, ...] | None
     ) -> None:
+        """Record in `meta` how much of the cluster a read has covered.
+
+        Args:
+            missing: The nodes that didn't respond, or None if the operation didn't query them all.
+        """
         states = {member.name: member.state.name.lower() for member in current_members(node)}
         meta.nodes = len(states)
         if self._operation.local:
             status = node.statistics()
-            index = status.raft_applied_index
-            meta.responded, meta.missing = 1, []
-            meta.replica = ReplicaPosition(index, status.raft_commit_index - index)
-        else:
-            meta.missing = [
-                MissingNode(name, "timeout" if state == "alive" else state)
-                for name, state in states.items()
-                # If the operation didn't query every node, use gossip membership state to determine
-                # which nodes are missing.
-                if (state != "alive" if missing is None else name in missing)
-            ]
-            meta.responded = len(states) - len(meta.missing)
+            lag = status.raft_commit_index - status.raft_applied_index
+            meta.replica = ReplicaPosition(status.raft_applied_index, lag)
+            meta.responded = 1
+            meta.missing = []
+            return
+
+        if missing is None:  # Gossip is then the only evidence of which nodes are missing.
+            missing = tuple(name for name, state in states.items() if state != "alive")
+        meta.missing = []
+        for name, state in states.items():
+            if name in missing:
+                reason = "timeout" if state == "alive" else state
+                meta.missing.append(MissingNode(name, reason))
+        meta.responded = len(states) - len(meta.missing)
 
     async def _precondition(self, caller: HttpCaller, arguments: Arguments) -> dict[str, Any]:
         """Translate conditional headers into the argument `if_version`, where 0 means absent."""
@@ -303,18 +319,8 @@ class OperationEndpoint:
             case str(tag), None if re.fullmatch(ETAG, tag):
                 version = tag.strip('"')
             case "*", None:
-                assert self._version_reader is not None
-                writer = self._operation
-                # This read is part of a conditional write, so authorize it with the write's scope.
-                reader = replace(
-                    self._version_reader,
-                    scope=writer.scope,
-                    resource=writer.resource,
-                    includes=(),
-                    mutates=False,
-                )
-                names = {name: arguments[name] for name in self._binding.path_names}
-                version = str(getattr(await reader.invoke(caller, names), "version", 0))
+                # Any version will do, but a write can only require a specific one.
+                version = await self._current_version(caller, arguments)
                 if version == "0":
                     raise ConflictError(
                         "precondition failed: the resource does not exist", reason="absent"
@@ -325,6 +331,20 @@ class OperationEndpoint:
                     "response, and `If-None-Match` must be *; send only one of them"
                 )
         return {"if_version": _parse_query(version, self._operation.parameters["if_version"].type)}
+
+    async def _current_version(self, caller: HttpCaller, arguments: Arguments) -> str:
+        assert self._version_reader is not None
+        # This read is part of a conditional write, so authorize it with the write's scope.
+        reader = replace(
+            self._version_reader,
+            scope=self._operation.scope,
+            resource=self._operation.resource,
+            includes=(),
+            mutates=False,
+        )
+        path_arguments = {name: arguments[name] for name in self._binding.path_names}
+        current = await reader.invoke(caller, path_arguments)
+        return str(getattr(current, "version", 0))
 
 
 def _parse_events(request: ApiRequest) -> list[Any]:
@@ -383,6 +403,7 @@ class StreamReader:
                 self._error = error
 
     async def _receive(self, timeout: float) -> list[Any] | None:
+        """Return the next items, which are none after a timeout, or None at the stream's end."""
         items = []
         try:
             with trio.move_on_after(timeout), suppress(trio.WouldBlock):
@@ -390,9 +411,10 @@ class StreamReader:
                 while len(items) < STREAM_BUFFER:
                     items.append(self._receiver.receive_nowait())
         except trio.EndOfChannel:
-            if not items and self._error is not None:
-                raise self._error from self._error.__cause__
+            # If there are items, deliver them first. The next call gets here again.
             if not items:
+                if self._error is not None:
+                    raise self._error from self._error.__cause__
                 return None
         # The token may have been revoked since the last read.
         await self._caller.authorize(self._operation, self._arguments)

@@ -30,42 +30,57 @@ NEVER_EMPTY = {
 }
 """The attributes that the specification defines, all of which must have a value."""
 
-_other = re.compile("[^a-z0-9]")
+_NOT_ALLOWED_IN_NAMES = re.compile("[^a-z0-9]")
 
 
 def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     """Return an event in the CloudEvents JSON format."""
-    time = datetime.fromtimestamp(event.time, UTC).isoformat(timespec="milliseconds")
-    found: dict[str, Any] = {
-        "source": quote(f"/{cluster}/{event.origin}"),
-        "time": time.replace("+00:00", "Z"),
-    }
-    if event.key:
-        found |= {"subject": event.key, "partitionkey": event.key}
-    if event.span:
-        trace, id = bytes.fromhex(event.trace), int(event.span, 16)
-        found["traceparent"] = format_traceparent(trace, id, event.trace_flags)
-    if event.trace_state:
-        found["tracestate"] = event.trace_state
-    # CloudEvents has stricter rules for attribute names and values than event metadata does, so
-    # entries such as dead-letter metadata must be normalized.
-    for name, text in event.metadata.items():
-        name = _other.sub("", name.lower())
-        if name not in ("", "data") and (text or name not in NEVER_EMPTY):
-            found[name] = text
-    found |= {
+    # The order sets the precedence: metadata overrides the defaults, but not the event's identity.
+    attributes = _default_attributes(event, cluster) | _metadata_attributes(event)
+    attributes |= {
         "specversion": "1.0",
-        "id": event.id.removeprefix(f"{found['source']} ") or event.id,
+        # An event that was received as a CloudEvent has its source in front of its original ID.
+        "id": event.id.removeprefix(f"{attributes['source']} ") or event.id,
         "type": event.topic,
         "sequence": str(event.position),
     }
     if event.content_type or event.value is not None:
-        found["datacontenttype"] = event.content_type or JSON
+        attributes["datacontenttype"] = event.content_type or JSON
     # Serialize the data ourselves, because the SDK's writer would emit NaN, and would use Python's
     # `repr` for content types such as `image/svg+json`.
     if isinstance(event.value, bytes):
-        found["datacontenttype"] = event.content_type or "application/octet-stream"
-        found["data_base64"] = event.value
+        attributes["datacontenttype"] = event.content_type or "application/octet-stream"
+        attributes["data_base64"] = event.value
     elif event.value is not None:
-        found["data"] = to_jsonable(event.value)
-    return found
+        attributes["data"] = to_jsonable(event.value)
+    return attributes
+
+
+def _default_attributes(event: Event[Any], cluster: str) -> dict[str, Any]:
+    time = datetime.fromtimestamp(event.time, UTC).isoformat(timespec="milliseconds")
+    attributes = {
+        "source": quote(f"/{cluster}/{event.origin}"),
+        "time": time.replace("+00:00", "Z"),
+    }
+    if event.key:
+        attributes |= {"subject": event.key, "partitionkey": event.key}
+    if event.span:
+        trace_id = bytes.fromhex(event.trace)
+        span_id = int(event.span, 16)
+        attributes["traceparent"] = format_traceparent(trace_id, span_id, event.trace_flags)
+    if event.trace_state:
+        attributes["tracestate"] = event.trace_state
+    return attributes
+
+
+def _metadata_attributes(event: Event[Any]) -> dict[str, Any]:
+    # CloudEvents has stricter rules for attribute names and values than event metadata does, so
+    # entries such as dead-letter metadata must be normalized.
+    attributes = {}
+    for key, text in event.metadata.items():
+        name = _NOT_ALLOWED_IN_NAMES.sub("", key.lower())
+        if name in ("", "data"):
+            continue
+        if text or name not in NEVER_EMPTY:
+            attributes[name] = text
+    return attributes

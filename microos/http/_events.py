@@ -68,13 +68,14 @@ _FORMAT = _StrictFormat()
 def _parse(headers: Mapping[str, str], body: bytes) -> list[BaseCloudEvent]:
     kind = media_type(headers.get("content-type", ""))
     if kind in (EVENT, BATCH):
-        found = _from_json("the body", body)
-        events = found if kind == BATCH else [found]
+        decoded = _from_json("the body", body)
+        events = decoded if kind == BATCH else [decoded]
         if not isinstance(events, list) or not all(isinstance(each, dict) for each in events):
             raise ValueError(f"the request body is not valid {kind}")
         return [_parse_structured(fields) for fields in events]
     if kind.startswith("application/cloudevents"):
         raise ValueError(f"unsupported content type {kind}; send {EVENT} or {BATCH}")
+    # This is binary mode. The time bypasses the SDK, for the reason that `_validated` gives.
     others = {name: value for name, value in headers.items() if name != "ce-time"}
     time = unquote(headers["ce-time"]) if "ce-time" in headers else None
     return [from_binary(HTTPMessage(others, body), _FORMAT, partial(_validated, time=time))]
@@ -100,25 +101,25 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
         raw: Attributes that bypass the SDK's parser, which would truncate the nanoseconds in `time`
             and accept CloudEvents 0.3.
     """
-    current = {
+    strings = {
         name: _string(name, value)
         for name, value in (attributes | raw).items()
         if value is not None
     }
     # If the ID were missing, the SDK would generate one, which would defeat deduplication.
     for name in REQUIRED_ATTRIBUTES:
-        if not current.get(name):
+        if not strings.get(name):
             raise ValueError(f"{name}: missing required CloudEvents attribute")
-    if " " in current["source"]:
-        raise ValueError(f"source: expected a URI reference, got {current['source']!r}")
-    if "time" in current:
+    if " " in strings["source"]:  # A space separates the source from the ID in the event's ID.
+        raise ValueError(f"source: expected a URI reference, got {strings['source']!r}")
+    if "time" in strings:
+        time = strings["time"]
         try:
-            datetime.fromisoformat(current["time"])
+            datetime.fromisoformat(time)
         except ValueError as error:
-            example, time = "2026-12-31T18:00:00Z", current["time"]
-            raise ValueError(f"time: expected {example}, got {time!r}") from error
+            raise ValueError(f"time: expected 2026-12-31T18:00:00Z, got {time!r}") from error
     try:
-        return _create(current, data)
+        return _create(strings, data)
     except CloudEventValidationError as error:
         name, problems = next(iter(error.errors.items()))
         raise ValueError(f"{name}: {problems[0]}") from error
@@ -135,20 +136,25 @@ def _create(attributes: dict[str, str], data: Any) -> CloudEvent:
 def _to_new_event(event: BaseCloudEvent) -> NewEvent:
     """Convert a CloudEvent to the form in which it is published."""
     metadata = dict(event.get_attributes())
-    _, id, topic = (metadata.pop(name) for name in ("specversion", "id", "type"))
+    del metadata["specversion"]
+    event_id = metadata.pop("id")
+    topic = metadata.pop("type")
+    key = metadata.pop("partitionkey", metadata.get("subject", ""))
     content_type = metadata.pop("datacontenttype", "")
     try:
         check_publishable(topic)
     except ValueError as error:
         raise ValueError(f"type: {error}") from error
+    kind = media_type(content_type)
     return NewEvent(
-        topic,
-        "" if media_type(content_type) == JSON else content_type,
-        metadata.get("traceparent", ""),
-        _value(event.get_data(), media_type(content_type)),
-        metadata.pop("partitionkey", metadata.get("subject", "")),
-        f"{metadata['source']} {id}",
-        metadata,
+        topic=topic,
+        # JSON is stored like a value that was published from Python, which has no content type.
+        content_type="" if kind == JSON else content_type,
+        traceparent=metadata.get("traceparent", ""),
+        value=_value(event.get_data(), kind),
+        key=key,
+        id=f"{metadata['source']} {event_id}",
+        metadata=metadata,
     )
 
 

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from base64 import b64decode
 from binascii import Error
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from hmac import compare_digest
 from typing import Any
@@ -60,16 +60,17 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
             allowed.
     """
     kind, token = _credentials_of(scope)
-    is_account = kind == "bearer" and b"." in token
-    if problem := _check_origin(scope) if is_account else _check_source(scope):
-        raise UnauthorizedError(problem)
+    if kind == "bearer" and b"." in token:  # Only an account's access token has dots.
+        _check_origin(scope)
+        access_token = token.decode("latin-1")
+        get_node().auth.verify(access_token)
+        return access_token
+
+    # The two other kinds of token are only valid on this machine.
+    _check_source(scope)
     node = get_node()
-    if is_account:
-        node.auth.verify(token.decode("latin-1"))
-        return token.decode("latin-1")
     if kind == "bearer" and token.startswith(SESSION_PREFIX.encode()):
-        if problem := _check_origin(scope):
-            raise UnauthorizedError(problem)
+        _check_origin(scope)  # Unlike the node's token, a session can make changes.
         logins = features_of(handle_of_node(node)).kernel.console_logins
         if logins.is_session(token.decode("latin-1")):
             return OWNER
@@ -88,8 +89,8 @@ def log_in_owner(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> RawRe
     Raises:
         UnauthorizedError: If the code isn't valid, or comes from a source that isn't allowed.
     """
-    if problem := _check_source(scope) or _check_origin(scope):
-        raise UnauthorizedError(problem)
+    _check_source(scope)
+    _check_origin(scope)
     _, code = _credentials_of(scope)
     kernel = features_of(handle_of_node(get_node())).kernel
     token = kernel.console_logins.redeem(code.decode("latin-1"))
@@ -122,8 +123,8 @@ def check_scope(account_token: str, scope: str) -> None:
         )
 
 
-def _check_origin(scope: Mapping[str, Any]) -> str:
-    """Check a mutating request for CSRF, and return an error message or an empty string.
+def _check_origin(scope: Mapping[str, Any]) -> None:
+    """Raise `UnauthorizedError` if a mutating request may have been forged by a website (CSRF).
 
     Browsers identify the requesting site in the `Origin` header. A cross-origin request can't
     include the `X-Microos-Console` header without passing a CORS preflight, which this server never
@@ -132,48 +133,57 @@ def _check_origin(scope: Mapping[str, Any]) -> str:
     headers = dict(scope["headers"])
     origin = headers.get(b"origin")
     if origin is None or scope.get("method") in ("GET", "HEAD"):
-        return ""
-    if origin.partition(b"://")[2] != headers.get(b"host") or b"x-microos-console" not in headers:
-        return (
+        return
+    _, _, origin_host = origin.partition(b"://")
+    if origin_host != headers.get(b"host") or b"x-microos-console" not in headers:
+        raise UnauthorizedError(
             "write requests from a browser must originate from this node's console; if you use a "
             "reverse proxy, configure it to preserve the `Host` header"
         )
-    return ""
 
 
-def _check_source(scope: Mapping[str, Any]) -> str:
-    """Check that a request comes directly from this machine, and return any error message."""
-    headers: Sequence[tuple[bytes, bytes]] = scope["headers"]
-    ends = (scope.get("client"), scope.get("server"))
-    if not all(end and _is_loopback(end[0]) for end in ends):
-        return (
-            "the API is only available on the loopback interface; use http://127.0.0.1 or an SSH "
-            "tunnel"
-        )
-    if any(name in FORWARDED or name.startswith(b"x-forwarded-") for name, _ in headers):
-        return "the API does not accept proxied requests; connect to the node directly"
-    hosts = [value.decode("latin-1") for name, value in headers if name == b"host"]
-    if len(hosts) != 1 or not _is_loopback_name(hosts[0]):
-        return "invalid `Host` header; expected 127.0.0.1, [::1] or localhost"
-    own = f"{scope['scheme']}://{hosts[0]}"
-    if any(name == b"origin" and value.decode("latin-1") != own for name, value in headers):
-        return (
+def _check_source(scope: Mapping[str, Any]) -> None:
+    """Raise `UnauthorizedError` unless a request comes directly from this machine."""
+    for address in (scope.get("client"), scope.get("server")):
+        if not (address and _is_loopback(address[0])):
+            raise UnauthorizedError(
+                "the API is only available on the loopback interface; use http://127.0.0.1 or an "
+                "SSH tunnel"
+            )
+    # A proxy on this machine connects over loopback, wherever its client is.
+    for name, _ in scope["headers"]:
+        if name in FORWARDED or name.startswith(b"x-forwarded-"):
+            raise UnauthorizedError(
+                "the API does not accept proxied requests; connect to the node directly"
+            )
+    # So does a browser that runs a website's script, but it names that site in `Host` after DNS
+    # rebinding, and otherwise in `Origin`.
+    hosts = _header_values(scope, b"host")
+    if len(hosts) != 1 or not _is_loopback_name(hosts[0].decode("latin-1")):
+        raise UnauthorizedError("invalid `Host` header; expected 127.0.0.1, [::1] or localhost")
+    our_origin = scope["scheme"].encode() + b"://" + hosts[0]
+    if any(origin != our_origin for origin in _header_values(scope, b"origin")):
+        raise UnauthorizedError(
             "the API does not accept cross-origin requests; open the URL printed by "
             "`microos console`"
         )
-    return ""
+
+
+def _header_values(scope: Mapping[str, Any], header: bytes) -> list[bytes]:
+    return [value for name, value in scope["headers"] if name == header]
 
 
 def _credentials_of(scope: Mapping[str, Any]) -> tuple[str, bytes]:
     """Return the scheme and token from the `Authorization` header, or two empty values."""
-    given = [value for name, value in scope["headers"] if name == b"authorization"]
-    if len(given) == 1:
-        scheme, _, token = given[0].partition(b" ")
+    values = _header_values(scope, b"authorization")
+    if len(values) == 1:
+        scheme, _, token = values[0].partition(b" ")
         if scheme.lower() == b"bearer":
             return "bearer", token
         if scheme.lower() == b"basic":
             with suppress(Error):
-                return "basic", b64decode(token, validate=True).partition(b":")[2]
+                _, _, password = b64decode(token, validate=True).partition(b":")
+                return "basic", password
     return "", b""
 
 
@@ -184,8 +194,10 @@ def _is_loopback(host: str) -> bool:
 
 def _is_loopback_name(host: str) -> bool:
     """Return whether a `Host` header, with or without a port, refers to the loopback interface."""
+    has_port = ":" in host.rpartition("]")[2]  # The colons of an IPv6 address are in brackets.
+    address = host if has_port else f"{host}:80"
     try:
-        name = parse_address(host if host.rpartition("]")[2].count(":") else f"{host}:80").host
+        name = parse_address(address).host
     except ValueError:
         return False
     return name.lower() == "localhost" or _is_loopback(name)

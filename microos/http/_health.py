@@ -90,8 +90,8 @@ class WsgiHealthMiddleware:
         endpoint = PATHS.get(environment.get("PATH_INFO", ""))
         if endpoint is None:
             return self._app(environment, start_response)
-        found = check_health(endpoint, lambda: self._node or blocking.current_node())
-        status = HTTPStatus(found.status)
-        headers = [*found.headers.items(), ("Content-Length", str(len(found.body)))]
+        response = check_health(endpoint, lambda: self._node or blocking.current_node())
+        status = HTTPStatus(response.status)
+        headers = [*response.headers.items(), ("Content-Length", str(len(response.body)))]
         start_response(f"{status.value} {status.phrase}", headers)
-        return [] if environment["REQUEST_METHOD"] == "HEAD" else [found.body]
+        return [] if environment["REQUEST_METHOD"] == "HEAD" else [response.body]

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from hmac import compare_digest
@@ -144,6 +144,25 @@ class OAuthRequest(msgspec.Struct, frozen=True):
     body: bytes
 
 
+class _LoginAttempt(msgspec.Struct, frozen=True):
+    """A request for the login page, whose client and redirect URI are known to be registered."""
+
+    request: OAuthRequest
+    form: Mapping[str, str]
+    """What the user has submitted, which is empty when the page is first shown."""
+    query: Mapping[str, str]
+    """The client's authorization request."""
+    scopes: Sequence[str]
+
+    @property
+    def client(self) -> str:
+        return self.query.get("client_id", "")
+
+    @property
+    def redirect(self) -> str:
+        return self.query.get("redirect_uri", "")
+
+
 class AuthorizationServer:
     """Handles the OAuth endpoints. Its methods block, so they run in worker threads.
 
@@ -189,11 +208,13 @@ class AuthorizationServer:
     # Back-channel endpoints.
 
     def _token(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
-        auth, kind = self._get_node().auth, _required(form, "grant_type")
+        auth = self._get_node().auth
+        kind = _required(form, "grant_type")
         scopes = form["scope"].split() if "scope" in form else None
         options = {"address": request.host, "issuer": self._issuer(request)}
         if kind == "client_credentials":
-            token = auth.issue(*_credentials(request, form), scopes=scopes, user=False, **options)
+            client, secret = _credentials(request, form)
+            token = auth.issue(client, secret, scopes=scopes, user=False, **options)
         elif kind == "authorization_code":
             client, secret = _credentials(request, form)
             token = auth.logins.exchange(
@@ -217,18 +238,22 @@ class AuthorizationServer:
             "expires_in": token.expires_in,
             "scope": " ".join(token.scopes),
         }
-        return fields | ({"refresh_token": token.refresh_token} if token.refresh_token else {})
+        if token.refresh_token:
+            fields["refresh_token"] = token.refresh_token
+        return fields
 
     def _introspect(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
-        auth, credentials = self._get_node().auth, _credentials(request, form)
-        caller = auth.accounts.authenticate(*credentials, address=request.host, user=False)
+        auth = self._get_node().auth
+        client, secret = _credentials(request, form)
+        caller = auth.accounts.authenticate(client, secret, address=request.host, user=False)
         token = _required(form, "token")
         identity = auth.introspect(token)
-        if identity is None or not (
+        is_visible = identity is not None and (
             caller.name == identity.client
             or caller.name in identity.audience
             or command_scope(INTROSPECT, caller.scopes) in caller.scopes
-        ):
+        )
+        if not is_visible:
             return {"active": False}  # RFC 7662, §2.2
         return {"active": True, "token_type": "Bearer", **claims_of(token)}
 
@@ -276,63 +301,78 @@ class AuthorizationServer:
 
     def _log_in(self, request: OAuthRequest, form: Mapping[str, str]) -> RawResponse:
         """Render the login page, or redirect back to the client."""
-        auth, query = self._get_node().auth, _parameters(request.query)
-        client, redirect = query.get("client_id", ""), query.get("redirect_uri", "")
-        # Redirecting before this check would make the endpoint an open redirector.
+        auth = self._get_node().auth
+        query = _parameters(request.query)
+        client = query.get("client_id", "")
+        redirect = query.get("redirect_uri", "")
+        # This raises unless the client has registered the URI. Redirecting before this check would
+        # make the endpoint an open redirector.
         allowed = auth.logins.client_scopes(client, redirect)
-
-        def redirect_back(**fields: str) -> RawResponse:
-            if "state" in query:
-                fields["state"] = query["state"]
-            fields["iss"] = self._issuer(request)
-            url = f"{redirect}{'&' if '?' in redirect else '?'}{urlencode(fields)}"
-            return RawResponse(303, {**PAGE_HEADERS, "Location": quote(url, safe=URL_RESERVED)})
-
         scopes = query["scope"].split() if "scope" in query else allowed
+        attempt = _LoginAttempt(request, form, query, scopes)
+
         try:
             _check_login(query)
             check_login_scopes(client, scopes, allowed)
         except RejectedError as error:
-            return redirect_back(
-                error=error.reason, error_description=sanitize_description(str(error))
-            )
-        problem = ""
-        status = 200
-        cookie = _login_cookie(request)
+            description = sanitize_description(str(error))
+            return self._redirect_back(attempt, error=error.reason, error_description=description)
+        if not form:
+            return self._login_page(attempt)
         if form.get("answer") == "deny":
-            return redirect_back(error="access_denied")
-        if form and not (cookie and compare_digest(form.get("form", "").encode(), cookie.encode())):
-            problem, status = "This page has expired, or cookies are disabled.", 403
-        elif form:
-            try:
-                code = auth.logins.authorize(
-                    client,
-                    form.get("username", ""),
-                    password=form.get("password", ""),
-                    address=request.host,
-                    device=cookie,
-                    scopes=scopes,
-                    redirect=redirect,
-                    challenge=query["code_challenge"],
-                )
-            except UnauthorizedError:
-                problem, status = "Incorrect name or password.", 403
-            except OverloadedError:
-                problem, status = "Too many attempts. Try again in a minute.", 429
-            else:
-                return redirect_back(code=code)
-        value = cookie or token_urlsafe()
-        scope_items = "".join(f"<li>{escape(scope)}</li>" for scope in scopes)
+            return self._redirect_back(attempt, error="access_denied")
+        return self._check_password(attempt)
+
+    def _check_password(self, attempt: _LoginAttempt) -> RawResponse:
+        """Redirect to the client with a code, or show the login page again with the problem."""
+        form = attempt.form
+        cookie = _login_cookie(attempt.request)
+        # Another website can submit the form, but it can't read the cookie that the form repeats.
+        if not cookie or not compare_digest(form.get("form", "").encode(), cookie.encode()):
+            return self._login_page(attempt, "This page has expired, or cookies are disabled.", 403)
+        try:
+            code = self._get_node().auth.logins.authorize(
+                attempt.client,
+                form.get("username", ""),
+                password=form.get("password", ""),
+                address=attempt.request.host,
+                device=cookie,
+                scopes=attempt.scopes,
+                redirect=attempt.redirect,
+                challenge=attempt.query["code_challenge"],
+            )
+        except UnauthorizedError:
+            return self._login_page(attempt, "Incorrect name or password.", 403)
+        except OverloadedError:
+            return self._login_page(attempt, "Too many attempts. Try again in a minute.", 429)
+        return self._redirect_back(attempt, code=code)
+
+    def _redirect_back(self, attempt: _LoginAttempt, **fields: str) -> RawResponse:
+        if "state" in attempt.query:
+            fields["state"] = attempt.query["state"]
+        fields["iss"] = self._issuer(attempt.request)
+        separator = "&" if "?" in attempt.redirect else "?"
+        url = attempt.redirect + separator + urlencode(fields)
+        return RawResponse(303, {**PAGE_HEADERS, "Location": quote(url, safe=URL_RESERVED)})
+
+    def _login_page(
+        self, attempt: _LoginAttempt, problem: str = "", status: int = 200
+    ) -> RawResponse:
+        value = _login_cookie(attempt.request) or token_urlsafe()
+        scope_items = "".join(f"<li>{escape(scope)}</li>" for scope in attempt.scopes)
+        scope_list = f", and asks for:</p>\n<ul>{scope_items}</ul>" if scope_items else ".</p>"
+        alert = f'<p role="alert">{escape(problem)}</p>' if problem else ""
         content = FORM.format(
-            problem=f'<p role="alert">{escape(problem)}</p>' if problem else "",
-            client=escape(client),
-            scopes=f", and asks for:</p>\n<ul>{scope_items}</ul>" if scope_items else ".</p>",
+            problem=alert,
+            client=escape(attempt.client),
+            scopes=scope_list,
             value=escape(value),
-            name=escape(form.get("username", "")),
+            name=escape(attempt.form.get("username", "")),
         )
         # `Lax` makes the browser send the cookie even when another website links to this page.
         cookie = f"{COOKIE}={value}; HttpOnly; Max-Age={COOKIE_TTL}; Path=/; SameSite=Lax"
-        if request.url.startswith("https:") or auth.issuer().startswith("https:"):
+        auth = self._get_node().auth
+        if attempt.request.url.startswith("https:") or auth.issuer().startswith("https:"):
             cookie += "; Secure"
         return _page("Log in", content, status, cookie)
 
@@ -385,10 +425,10 @@ def _parameters(text: str) -> dict[str, str]:
         pairs = parse_qsl(text, max_num_fields=PARAMETERS_MAX)
     except ValueError as error:
         raise _oauth_error("invalid_request", "the request has too many parameters") from error
-    found = dict(pairs)
-    if len(found) < len(pairs):
+    parameters = dict(pairs)
+    if len(parameters) < len(pairs):
         raise _oauth_error("invalid_request", "parameters must not be repeated")
-    return found
+    return parameters
 
 
 def _required(form: Mapping[str, str], name: str) -> str:
@@ -409,7 +449,8 @@ def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, s
             "invalid_client", "the Authorization header cannot be decoded"
         ) from error
     # Many clients don't form-encode their credentials, so don't decode plus signs as spaces.
-    name, secret = unquote(name), unquote(secret)
+    name = unquote(name)
+    secret = unquote(secret)
     if "client_secret" in form or form.get("client_id", name) != name:
         raise _oauth_error(
             "invalid_request", "only one client authentication method may be used per request"
@@ -428,18 +469,21 @@ def _json(content: Any, status: int = 200, **headers: str) -> RawResponse:
 
 def _failure(error: Exception) -> RawResponse:
     """Convert an exception to an OAuth error response."""
-    headers, code, status = {}, "server_error", 500
     if isinstance(error, RejectedError):
-        code, status = error.reason, 400
-        if code == "invalid_client":
-            headers, status = {"WWW-Authenticate": 'Basic realm="microos"'}, 401
-        elif code == "bad_request":
-            code = "invalid_request"
-    elif isinstance(error, UnavailableError | UncertainError):
-        code, status = "temporarily_unavailable", 503
+        if error.reason == "invalid_client":
+            challenge = {"WWW-Authenticate": 'Basic realm="microos"'}
+            return _error_json(error.reason, str(error), 401, **challenge)
+        code = "invalid_request" if error.reason == "bad_request" else error.reason
+        return _error_json(code, str(error), 400)
+    if isinstance(error, UnavailableError | UncertainError):
         wait = error.facts.get("retry_after")
         if isinstance(wait, float):
-            headers, status = {"Retry-After": str(ceil(wait))}, 429
-    description = hide_error(error) if status >= 500 else str(error)
+            retry_after = {"Retry-After": str(ceil(wait))}
+            return _error_json("temporarily_unavailable", str(error), 429, **retry_after)
+        return _error_json("temporarily_unavailable", hide_error(error), 503)
+    return _error_json("server_error", hide_error(error), 500)
+
+
+def _error_json(code: str, description: str, status: int, **headers: str) -> RawResponse:
     content = {"error": code, "error_description": sanitize_description(description)}
     return _json(content, status, **headers)

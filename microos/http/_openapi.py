@@ -19,6 +19,7 @@ import msgspec.inspect
 
 from microos._admin.operations.service_statistics import signature_of
 from microos._admin.parameters import UnixTime
+from microos._admin.registry import OperationParameter
 from microos._base.fields import field_docstrings
 from microos._base.version import microos_version
 from microos._node.node import Node
@@ -54,39 +55,41 @@ CLOUD_EVENT = {
 
 async def endpoint_schemas(node: Node) -> dict[str, Schema]:
     """Return the schemas of the running endpoints, except those that take a stream."""
-    discovery = node.discovery
-    return {
-        f"{service}.{function}": schema
-        for service in discovery.services()
-        for function in discovery.endpoints(service)
-        if (schema := discovery.schema(service, function)) is not None and "takes" not in schema
-    }
+    schemas = {}
+    for service in node.discovery.services():
+        for function in node.discovery.endpoints(service):
+            schema = node.discovery.schema(service, function)
+            if schema is not None and "takes" not in schema:
+                schemas[f"{service}.{function}"] = schema
+    return schemas
 
 
 def document(
     bindings: Sequence[HttpBinding], endpoints: Mapping[str, Schema], cluster: str, url: str
 ) -> Schema:
     """Return the OpenAPI document for an API whose base path is `url`."""
-    results = [each.operation.result for each in bindings]
-    types = [RequestFailure, ResponseMeta, *results]
-    (error, meta, *returned), schemas = msgspec.json.schema_components(types, ref_template=REF)
-    for struct in {*_structs(msgspec.inspect.multi_type_info(types))}:
-        properties = schemas.get(struct.__name__, {}).get("properties", {})
-        for name, description in _field_descriptions(struct):
-            properties.get(name, {})["description"] = description
+    types = [RequestFailure, ResponseMeta, *(each.operation.result for each in bindings)]
+    references, schemas = msgspec.json.schema_components(types, ref_template=REF)
+    error, meta, *results = references
+    _add_field_descriptions(types, schemas)
+
     paths: dict[str, Schema] = {}
-    for binding, result in zip(bindings, returned, strict=True):
+    for binding, result in zip(bindings, results, strict=True):
         operation = binding.operation
-        paths.setdefault(re.sub(r":\w+}", "}", binding.path), {})[binding.method.lower()] = {
+        path = re.sub(r":\w+}", "}", binding.path)  # Starlette's `{key:path}` becomes `{key}`.
+        methods = paths.setdefault(path, {})
+        methods[binding.method.lower()] = {
             "operationId": operation.name.replace(".", "_"),
             "summary": operation.description.partition("\n")[0],
             "security": [{"token": [operation.scope]}],
             **_request(binding, schemas),
             "responses": _success(binding, result, meta) | ERROR_RESPONSES,
         }
+    # Each endpoint's path is a copy of the generic one for calls, with more specific types.
     for name, schema in endpoints.items():
         call = _call(name, schema, schemas, meta)
         paths[f"/calls/{quote(name)}"] = {"post": paths["/calls/{endpoint}"]["post"] | call}
+
     failure = _response("The request failed.", JSON, _object(error=error))
     return {
         "openapi": "3.1.0",
@@ -101,38 +104,63 @@ def document(
     }
 
 
+def _add_field_descriptions(types: Sequence[Any], schemas: Schema) -> None:
+    """Copy the docstrings of struct fields, which msgspec ignores, into their schemas."""
+    for struct in set(_structs(msgspec.inspect.multi_type_info(types))):
+        properties = schemas.get(struct.__name__, {}).get("properties", {})
+        for name, description in _field_descriptions(struct):
+            if name in properties:
+                properties[name]["description"] = description
+
+
 def _request(binding: HttpBinding, schemas: Schema) -> Schema:
     """Describe the parameters and the body of a request, and add their types to `schemas`."""
-    operation, parameters = binding.operation, []
-    name = operation.arguments.__name__
+    operation = binding.operation
+    body_name = operation.arguments.__name__
     _, components = msgspec.json.schema_components([operation.arguments], ref_template=REF)
-    body = components.pop(name)
-    for each in operation.parameters.values():
-        schema = body["properties"][each.name]
-        schema |= {"description": each.help} if each.help else {}
-        if each.name in binding.path_names:
-            parameters.append({"name": each.name, "in": "path", "required": True, "schema": schema})
-            del body["properties"][each.name]
-            body["required"] = [other for other in body["required"] if other != each.name]
+    # This describes all of the arguments at first, and those in the path are then taken out.
+    body = components.pop(body_name)
+    parameters = []
+    for parameter in operation.parameters.values():
+        name = parameter.name
+        schema = body["properties"][name]
+        if parameter.help:
+            schema["description"] = parameter.help
+        if name in binding.path_names:
+            parameters.append({"name": name, "in": "path", "required": True, "schema": schema})
+            del body["properties"][name]
+            body["required"] = [other for other in body["required"] if other != name]
         elif not binding.has_body:
-            if each.type in (UnixTime, UnixTime | None):
-                schema = {"anyOf": [schema, {**STRING, "format": "date-time"}]}
-            is_json = schema.get("type") in ("object", "array")
-            value = {"content": {JSON: {"schema": schema}}} if is_json else {"schema": schema}
-            required = each.name in body["required"]
-            parameters.append({"name": each.name, "in": "query", "required": required, **value})
-    if binding.version_reader():
-        headers = WRITE_CONDITIONS if binding.is_conditional else {"If-None-Match": STRING}
-        parameters += [{"name": key, "in": "header", "schema": headers[key]} for key in headers]
-    if not binding.has_body:
-        schemas |= components | schemas
-        return {"parameters": parameters}
-    if operation.cloudevents:
+            is_required = name in body["required"]
+            parameters.append(_query_parameter(parameter, schema, is_required=is_required))
+    parameters += _header_parameters(binding)
+
+    if binding.has_body and operation.cloudevents:
         content = {EVENT: {"schema": CLOUD_EVENT}, BATCH: {"schema": _array(CLOUD_EVENT)}}
-    else:
-        schemas |= {**components, **schemas, name: body}
-        content = {JSON: {"schema": {"$ref": REF.format(name=name)}}}
+        return {"parameters": parameters, "requestBody": {"required": True, "content": content}}
+    for name, component in components.items():
+        schemas.setdefault(name, component)  # An existing one may already have descriptions.
+    if not binding.has_body:
+        return {"parameters": parameters}
+    schemas[body_name] = body
+    content = {JSON: {"schema": {"$ref": REF.format(name=body_name)}}}
     return {"parameters": parameters, "requestBody": {"required": True, "content": content}}
+
+
+def _query_parameter(parameter: OperationParameter, schema: Schema, *, is_required: bool) -> Schema:
+    if parameter.type in (UnixTime, UnixTime | None):
+        schema = {"anyOf": [schema, {**STRING, "format": "date-time"}]}
+    described = {"name": parameter.name, "in": "query", "required": is_required}
+    if schema.get("type") in ("object", "array"):  # These are sent as JSON.
+        return described | {"content": {JSON: {"schema": schema}}}
+    return described | {"schema": schema}
+
+
+def _header_parameters(binding: HttpBinding) -> list[Schema]:
+    if not binding.version_reader():
+        return []
+    headers = WRITE_CONDITIONS if binding.is_conditional else {"If-None-Match": STRING}
+    return [{"name": name, "in": "header", "schema": schema} for name, schema in headers.items()]
 
 
 def _success(binding: HttpBinding, result: Schema, meta: Schema) -> Schema:
@@ -169,8 +197,10 @@ def _structs(info: Any) -> Iterator[type]:
     """Yield the struct classes in a description from `msgspec.inspect`."""
     if isinstance(info, msgspec.inspect.StructType):
         yield get_origin(info.cls) or info.cls
-    if isinstance(info, tuple | msgspec.inspect.Type | msgspec.inspect.Field):
-        for part in info if isinstance(info, tuple) else msgspec.structs.astuple(info):
+    if isinstance(info, msgspec.inspect.Type | msgspec.inspect.Field):
+        yield from _structs(msgspec.structs.astuple(info))
+    elif isinstance(info, tuple):
+        for part in info:
             yield from _structs(part)
 
 
@@ -181,6 +211,8 @@ def _field_descriptions(struct: type) -> list[tuple[str, str]]:
 
 def _call(name: str, schema: Schema, schemas: Schema, meta: Schema) -> Schema:
     """Describe a call of one service endpoint, and add the endpoint's types to `schemas`."""
+    # Endpoints may define different types of the same name, so each gets a prefix, in which the
+    # characters that OpenAPI forbids in a component's name are escaped.
     prefix = re.sub(r"[^\w.-]", lambda match: f"-{ord(match[0]):x}", name, flags=re.ASCII)
     for inner, definition in schema.get("$defs", {}).items():
         schemas[f"{prefix}.{inner}"] = _rewrite_refs(definition, prefix)
@@ -188,15 +220,17 @@ def _call(name: str, schema: Schema, schemas: Schema, meta: Schema) -> Schema:
     arguments["additionalProperties"] = False
     required = ["arguments"] if arguments["required"] else []
     body = _narrow(schemas["CallCollectArguments"], arguments=arguments)
-    data = _narrow(schemas["CallOutcome"], result=_array(result) if "yields" in schema else result)
+    if "yields" in schema:
+        result = _array(result)
+    data = _narrow(schemas["CallOutcome"], result=result)
+    success = _response("The result.", JSON, _object(meta=meta, data=data))
     content = {JSON: {"schema": body | {"required": required}}}
     return {
         "operationId": f"call.{prefix}",
         "summary": f"Call {name}.",
         "parameters": [],
         "requestBody": {"required": True, "content": content},
-        "responses": {"200": _response("The result.", JSON, _object(meta=meta, data=data))}
-        | ERROR_RESPONSES,
+        "responses": {"200": success} | ERROR_RESPONSES,
     }
 
 
@@ -212,7 +246,7 @@ def _rewrite_refs(part: Any, prefix: str) -> Any:
         return [_rewrite_refs(item, prefix) for item in part]
     if not isinstance(part, dict):
         return part
-    found = {key: _rewrite_refs(value, prefix) for key, value in part.items()}
+    rewritten = {key: _rewrite_refs(value, prefix) for key, value in part.items()}
     if isinstance(part.get("$ref"), str):
-        found["$ref"] = REF.format(name=f"{prefix}.{part['$ref'].removeprefix('#/$defs/')}")
-    return found
+        rewritten["$ref"] = REF.format(name=f"{prefix}.{part['$ref'].removeprefix('#/$defs/')}")
+    return rewritten

@@ -87,12 +87,13 @@ class Console:
         response = self._respond("index.html", self._page, "no-cache")
         if provider is None or not provider.settings.console_client_id:
             return response
-        settings, metadata = provider.settings, provider.metadata
+        settings = provider.settings
+        metadata = provider.metadata
+        parameters = dict(each.split("=", 1) for each in settings.console_parameters)
         login = {
             "issuer": settings.issuer,
             "client": settings.console_client_id,
-            "parameters": {"scope": "openid"}
-            | dict(each.split("=", 1) for each in settings.console_parameters),
+            "parameters": {"scope": "openid"} | parameters,
         }
         if metadata is not None and metadata.token_endpoint:
             login |= {

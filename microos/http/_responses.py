@@ -145,15 +145,19 @@ def error_response(error: Exception) -> RawResponse:
     kind, status = classify(error)
     if isinstance(error, errors.MicroosError):
         public = error
+    elif kind == "rejected":
+        public = errors.RejectedError()
     else:
-        public = errors.RejectedError() if kind == "rejected" else errors.UnavailableError()
+        public = errors.UnavailableError()
     reason = str(public.reason)
     if isinstance(public, errors.RejectedError | errors.UnavailableError):
         status = STATUSES.get(reason, status)
     details: Any = public.facts.get("details", ())
     if isinstance(error.__cause__, msgspec.ValidationError):
+        # msgspec's messages look like "Expected `int`, got `str` - at `$.limit`".
         message, _, path = str(error.__cause__).rpartition(" - at `$")
-        details = [InvalidField(path.strip("`."), message)] if message else details
+        if message:
+            details = [InvalidField(path.strip("`."), message)]
     failure = RequestFailure(kind, type(public).__name__, reason, str(error), details)
     response = json_response({"error": failure}, status)
     response.headers.update(retry_headers(error))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from microos._admin.operations import operations
@@ -23,7 +22,8 @@ from microos.metrics._reports import ClusterReport, MetricPurpose, MetricRequest
 TIMEOUT_HEADER = "x-prometheus-scrape-timeout-seconds"
 """Sent by Prometheus and compatible agents, so it also tells their scrapes from those of `curl`."""
 
-TIMEOUT_MIN, TIMEOUT_MAX = 0.1, 1.5
+TIMEOUT_MIN = 0.1
+TIMEOUT_MAX = 1.5
 """The range of seconds to wait for each process, which is a third of the scrape timeout."""
 
 
@@ -40,10 +40,11 @@ def scrape_cluster(
     scope: Mapping[str, Any], headers: Mapping[str, str], get_node: Callable[[], Any], node: Node
 ) -> RawResponse:
     """Collect the cluster's metrics in the node's thread, and render them in the calling one."""
-    access, timeout = features_of(node).kernel.access, TIMEOUT_MAX
-    with suppress(ValueError):
-        timeout = min(timeout, max(TIMEOUT_MIN, float(headers.get(TIMEOUT_HEADER, "")) / 3))
-    caller = HttpCaller.from_request(node, ApiRequest("GET", "", "", headers, {}, {}))
+    access = features_of(node).kernel.access
+    timeout = _timeout_per_process(headers)
+    request = ApiRequest(method="GET", path="", token="", headers=headers, names={}, query={})
+    caller = HttpCaller.from_request(node, request)
+    # Only an enforced policy requires a token, so the mode must be known before anything is served.
     if not access.is_known:
 
         async def load_policy() -> None:
@@ -59,9 +60,18 @@ def scrape_cluster(
             )
         caller.token = authenticate(scope, get_node)
         caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
+
     purpose: MetricPurpose = "prometheus" if TIMEOUT_HEADER in headers else "scrape"
     reporter = features_of(node).metric_reporter
     report: ClusterReport = caller.wait_for(reporter.scrape(MetricRequest(purpose), timeout))
     return RawResponse(
         status=200, body=render_cluster(report).encode(), headers={"Content-Type": PLAIN}
     )
+
+
+def _timeout_per_process(headers: Mapping[str, str]) -> float:
+    try:
+        scrape_timeout = float(headers.get(TIMEOUT_HEADER, ""))
+    except ValueError:
+        return TIMEOUT_MAX
+    return min(TIMEOUT_MAX, max(TIMEOUT_MIN, scrape_timeout / 3))

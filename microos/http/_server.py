@@ -49,6 +49,13 @@ _logger = logging.getLogger("uvicorn.error.connection")
 _logger.setLevel(logging.ERROR)
 
 
+def _connection_limit() -> int:
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if descriptors == resource.RLIM_INFINITY:
+        return CONNECTIONS_MAX
+    return min(CONNECTIONS_MAX, descriptors // DESCRIPTOR_DIVISOR)
+
+
 class ConnectionTable:
     """A server's open connections, grouped by client and ordered by age.
 
@@ -64,24 +71,31 @@ class ConnectionTable:
 
     def make_room(self, client: str) -> bool:
         """Return whether to admit a client's new connection, aborting another one if necessary."""
-        descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        limit = CONNECTIONS_MAX
-        if descriptors != resource.RLIM_INFINITY:
-            limit = min(limit, descriptors // DESCRIPTOR_DIVISOR)
+        limit = _connection_limit()
         if self._count < limit:
             return True
+
         busiest = max(self._clients.values(), key=len)
         log_event(log_sparingly, "warning", "http.crowded", client=busiest[0].source, limit=limit)
-        is_own = busiest[0].source == client
+        # Aborting a connection doesn't free its place while its request runs, so the count can
+        # exceed the limit, and needs a bound of its own.
+        if self._count >= 2 * limit:
+            return False
+        is_busiest = busiest[0].source == client
         # The busiest client replaces only one connection at a time, so a flood is cheap to shed.
-        if (is_own and busiest[-1].state == "accepted") or self._count >= 2 * limit:
+        if is_busiest and busiest[-1].state == "accepted":
             return False
+
+        # Displace the oldest connection on which the server is waiting for the client. A request
+        # in progress is only interrupted for the sake of another client.
         live = [each for each in busiest if each.state != "closed"]
-        candidates = [each for each in live if each.is_waiting] or ([] if is_own else live)
-        if candidates:
-            candidates[0].abort()
-        elif is_own:
+        waiting = [each for each in live if each.is_waiting]
+        if waiting:
+            waiting[0].abort()
+        elif is_busiest:
             return False
+        elif live:
+            live[0].abort()
         self.evictions += 1
         return True
 
@@ -212,31 +226,37 @@ class _FairServer(uvicorn.Server):
         self._listener.close()
 
     async def _accept(self, tasks: asyncio.TaskGroup) -> None:
-        loop, table = asyncio.get_running_loop(), self._table
         self._listener.setblocking(False)
         while True:
-            evictions_max = table.evictions + EVICTIONS_MAX
-            for _ in range(BACKLOG):
-                try:
-                    # This only yields to the event loop if the backlog is empty.
-                    accepted, peer = await loop.sock_accept(self._listener)
-                except OSError:
-                    await asyncio.sleep(ACCEPT_BACKOFF)
-                    break
-                if not table.make_room(client_of(peer[0])):
-                    accepted.close()
-                    continue
-                connection = HttpConnection(
-                    table,
-                    peer[:2],
-                    config=self.config,
-                    server_state=self.server_state,
-                    app_state=self.lifespan.state,
-                )
-                tasks.create_task(self._connect(connection, accepted))
-                if table.evictions >= evictions_max:
-                    break
+            await self._accept_batch(tasks)
+            # Let the event loop serve requests, and close the connections that were displaced.
             await asyncio.sleep(0)
+
+    async def _accept_batch(self, tasks: asyncio.TaskGroup) -> None:
+        """Accept up to a backlog's worth of connections, or until enough have been displaced."""
+        loop = asyncio.get_running_loop()
+        evictions_max = self._table.evictions + EVICTIONS_MAX
+        for _ in range(BACKLOG):
+            try:
+                # This only yields to the event loop if the backlog is empty.
+                accepted, peer = await loop.sock_accept(self._listener)
+            except OSError:
+                await asyncio.sleep(ACCEPT_BACKOFF)
+                return
+            if not self._table.make_room(client_of(peer[0])):
+                accepted.close()
+                continue
+            # The connection enters the table now, so that it counts before its task has run.
+            connection = HttpConnection(
+                self._table,
+                peer[:2],
+                config=self.config,
+                server_state=self.server_state,
+                app_state=self.lifespan.state,
+            )
+            tasks.create_task(self._connect(connection, accepted))
+            if self._table.evictions >= evictions_max:
+                return
 
     async def _connect(self, connection: HttpConnection, accepted: socket.socket) -> None:
         try:

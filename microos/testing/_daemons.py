@@ -63,15 +63,17 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
     """
     until = time.monotonic() + timeout
     while True:
-        seen: object
+        last_result: object
         try:
-            found = seen = condition()
-            if found:
-                return found
+            result = condition()
+            if result:
+                return result
+            last_result = result
         except MicroosError as error:
-            seen = error
+            last_result = error
         assert time.monotonic() < until, (
-            f"timed out after {timeout:g} s waiting for condition: {what}; last result: {seen!r}"
+            f"timed out after {timeout:g} s waiting for condition: {what}; "
+            f"last result: {last_result!r}"
         )
         time.sleep(POLL_INTERVAL)
 
@@ -106,11 +108,12 @@ def free_port() -> int:
 
 def _reserve_port_block() -> list[int]:
     """Bind a block's first port until the process exits, and return the others in random order."""
-    sample, size = random.SystemRandom().sample, PORT_BLOCKS.step
+    sample = random.SystemRandom().sample
+    size = PORT_BLOCKS.step
     for first in sample(PORT_BLOCKS, len(PORT_BLOCKS)):
         with socket.socket() as marker, suppress(OSError):
             marker.bind(("127.0.0.1", first))
-            marker.detach()
+            marker.detach()  # The descriptor stays open, and keeps other processes off the block.
             return sample(range(first + 1, first + size), size - 1)
     raise OSError("all test ports are reserved; run fewer test processes at a time")
 
@@ -274,8 +277,8 @@ class Process:
 
     def status(self) -> dict[str, Any]:
         """Return the node's status, as printed by `microos status --json`."""
-        found: dict[str, Any] = self.ask("status")
-        return found
+        status: dict[str, Any] = self.ask("status")
+        return status
 
     def states(self) -> dict[str, str]:
         """Return each member's state as seen by this node, keyed by member name."""
@@ -283,12 +286,12 @@ class Process:
 
     def services(self) -> list[str]:
         """Return the names of the services that this node has discovered."""
-        return [found["service"] for found in self.ask("services")]
+        return [row["service"] for row in self.ask("services")]
 
     def ring(self) -> dict[str, Any]:
         """Return the ring's status, as printed by `microos ring show --json`."""
-        found: dict[str, Any] = self.ask("ring")
-        return found
+        ring: dict[str, Any] = self.ask("ring")
+        return ring
 
     def set(
         self, path: str, value: object, *, if_version: int | None = None, timeout: float = 5.0
@@ -318,8 +321,8 @@ class Process:
             latest: Whether the read is linearizable. Defaults to true.
             timeout: Seconds to wait for the response. Defaults to 5.
         """
-        found: dict[str, Any] = self.ask("config.get", path=path, latest=latest, timeout=timeout)
-        return found
+        state: dict[str, Any] = self.ask("config.get", path=path, latest=latest, timeout=timeout)
+        return state
 
     def log_text(self) -> str:
         """Return everything that the process has logged so far."""
@@ -446,10 +449,11 @@ class Processes:
         """
         running = self.running
         names = sorted(node.name for node in running)
-        expected = voters if voters is not None else {1: 1, 2: 1, 3: 3, 4: 3}.get(len(names), 5)
+        if voters is None:
+            voters = {1: 1, 2: 1, 3: 3, 4: 3}.get(len(names), 5)
         for node in running:
             eventually(
-                partial(self._is_formed, node, names, expected), f"{node} sees the complete cluster"
+                partial(self._is_formed, node, names, voters), f"{node} sees the complete cluster"
             )
         self.leader()
 
@@ -457,20 +461,24 @@ class Processes:
     def _is_formed(node: Process, names: list[str], voters: int) -> bool:
         status = node.status()
         alive = sorted(name for name, state in node.states().items() if state == "alive")
-        found = [name for name in status["voters"] if name in names]
-        return bool(status["ready"] and status["leader"] and alive == names) and (
-            len(found) == len(status["voters"]) == voters
-        )
+        if not (status["ready"] and status["leader"] and alive == names):
+            return False
+        return len(status["voters"]) == voters and all(name in names for name in status["voters"])
 
     def leader(self) -> Process:
         """Return the leader once all running nodes agree on it."""
 
         def agreed() -> Process | None:
-            found = [(s["leader"], s["raft_term"]) for s in map(Process.status, self.running)]
-            name = found[0][0] if len(set(found)) == 1 else ""
+            statuses = [node.status() for node in self.running]
+            opinions = {(status["leader"], status["raft_term"]) for status in statuses}
+            if len(opinions) != 1:
+                return None
+            name, _ = opinions.pop()
             return self._nodes.get(name)
 
-        return eventually(agreed, "all running nodes agree on a leader") or self.all[0]
+        leader = eventually(agreed, "all running nodes agree on a leader")
+        assert leader is not None
+        return leader
 
     def followers(self) -> tuple[Process, ...]:
         """Return the running nodes other than the leader."""

@@ -128,20 +128,22 @@ async def _skip_delays(node: Node) -> list[str]:
     if not log.is_local:
         raise ValueError(f"node {node.name} doesn't store tasks; pass a voter to skip_delays")
     await log.barrier(timeout=TIMEOUT)
-    table = store.state_machine.tasks
-    tasks = {key: table[key] for key in map(key_of, table.delayed_tasks)}
+
+    state_machine = store.state_machine
+    table = state_machine.tasks
+    keys = [key_of(entry) for entry in table.delayed_tasks]
     # A blocked task isn't due before its dependencies, so it comes last.
-    tasks |= {key: table[key] for key in store.state_machine.dependencies.state.unmet}
-    requests = [
-        RescheduleTask(id_of(key), task.name, None)
-        for key, task in tasks.items()
-        if task.state != "retrying" and task.due is not None
-    ]
+    keys.extend(state_machine.dependencies.state.unmet)
+    requests = []
+    for key in dict.fromkeys(keys):
+        task = table[key]
+        if task.state != "retrying" and task.due is not None:
+            requests.append(RescheduleTask(id_of(key), task.name, None))
     events = [(key_of(entry), 0.0) for entry in table.delayed_events]
-    for part in in_batches(requests, lambda each: (encode(each),)):
-        await store.submit(part, TIMEOUT)
-    for due in in_batches(events, lambda each: (encode(each),)):
-        await log.execute(
-            TaskStateMachine, SettleDelayedEvents(postponed=tuple(due)), timeout=TIMEOUT
-        )
+
+    for request_batch in in_batches(requests, lambda each: (encode(each),)):
+        await store.submit(request_batch, TIMEOUT)
+    for event_batch in in_batches(events, lambda each: (encode(each),)):
+        command = SettleDelayedEvents(postponed=tuple(event_batch))
+        await log.execute(TaskStateMachine, command, timeout=TIMEOUT)
     return [request.id for request in requests]

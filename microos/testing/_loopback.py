@@ -106,7 +106,8 @@ class nodes:
         schedules: bool = False,
     ) -> None:
         self._services = services
-        self._accounts, self._policy = accounts, policy
+        self._accounts = accounts
+        self._policy = policy
         self._has_auth = accounts is not None or policy is not None
         settings = (settings or Settings.local()).replace(
             kv={"require_data_dir": False}, task={"executor": "thread", "schedules": schedules}
@@ -140,14 +141,17 @@ class nodes:
         cluster = LocalCluster[blocking.Node]()
         functions = declared_functions(self._services)
         with ExitStack() as stack:  # This closes every node, even if one of them raises.
-            loop = stack.enter_context(loop_in_thread()) if any(map(is_async, functions)) else None
+            loop = None
+            if any(map(is_async, functions)):
+                loop = stack.enter_context(loop_in_thread())
             for settings in self._settings:
                 seeds = [node.address for node in cluster[:1]]
                 block = _open_for_threads(self._services, seeds, settings, loop)
                 cluster.append(stack.enter_context(block))
                 self._blocks.append(block)
             stack.callback(self._begin_shutdown)
-            list(self._setup_steps(cluster))
+            for _ in self._setup_steps(cluster):
+                pass  # With the blocking API, each step has finished by the time it is yielded.
             self._close = stack.pop_all().close
         return cluster
 
@@ -204,7 +208,7 @@ def _open_for_threads(
     """Like `blocking.open`, but run `async def` functions in `loop`, if there is one."""
     if loop is None:
         return blocking.open(*services, seeds=seeds, settings=settings)
-    open_node = opener(services, seeds, settings, (), None, False)
+    open_node = opener(services, seeds, settings, middleware=(), observe=None, client=False)
     manager = open_node(lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
     return ThreadBlock(
         lambda entered, done: NodeThread(manager, entered, done),
@@ -222,7 +226,9 @@ class _TrioBlock:
 
     def __init__(self, *services: Service, **options: Any) -> None:
         self._manager = open_in_trio(*services, **options)
-        self._opened, self._closing, self._closed = trio.Event(), trio.Event(), trio.Event()
+        self._opened = trio.Event()
+        self._closing = trio.Event()
+        self._closed = trio.Event()
         self._begin_exit = self._closing.set
         self._node: Node | None = None
         self._error: BaseException | None = None

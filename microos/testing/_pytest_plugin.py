@@ -55,7 +55,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Define a variant of the async fixture for each of pytest-asyncio's event loops."""
     if "pytest_asyncio.plugin" not in sys.modules:
         return
-    fixture, variants = sys.modules["pytest_asyncio.plugin"].fixture, ModuleType(__name__)
+    fixture = sys.modules["pytest_asyncio.plugin"].fixture
+    variants = ModuleType(__name__)
 
     for scope in LOOP_SCOPES:
         # The decorator stores the loop scope on the function, so each variant needs its own.

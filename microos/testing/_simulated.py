@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing
+from dataclasses import dataclass
 from functools import partial, wraps
 from hashlib import sha256
 from types import CodeType, ModuleType
@@ -85,79 +86,115 @@ def cluster(
     if has_auth and settings.secret is None and not uses_tokens(settings):
         settings = settings.replace(secret=SECRET)
 
-    async def prepare(nodes: Cluster) -> None:
+    plan = _ClusterPlan(size, services, seed, settings, timeout, accounts, policy, backend)
+    return partial(_decorate, plan)
+
+
+@dataclass(frozen=True)
+class _ClusterPlan:
+    """The validated arguments of `cluster`."""
+
+    size: int
+    services: tuple[Service, ...]
+    seed: int
+    settings: Settings
+    timeout: float
+    accounts: Accounts | None
+    policy: Policy | None
+    backend: Literal["asyncio", "trio"] | None
+
+
+def _decorate(plan: _ClusterPlan, test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    signature = inspect.signature(test)
+    parameters = list(signature.parameters.values())
+    # The cluster is the test's first argument, or its second if the test is a method.
+    is_method = bool(parameters) and parameters[0].name in ("self", "cls")
+    position = 1 if is_method else 0
+
+    @wraps(test)
+    def run(*arguments: Any, **options: Any) -> None:
+        def call_test(nodes: Any) -> Awaitable[None]:
+            return test(*arguments[:position], nodes, *arguments[position:], **options)
+
+        test_backend = plan.backend or _backend_of([test])
+        _SimulatedTest(plan, call_test, test_backend).run()
+
+    others = [*parameters[:position], *parameters[position + 1 :]]
+    # Hide the cluster's parameter, or pytest would look for a fixture with the same name.
+    run.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
+    return run
+
+
+class _SimulatedTest:
+    """One run of a test function, on a cluster of its own."""
+
+    def __init__(
+        self, plan: _ClusterPlan, test: Callable[[Any], Awaitable[None]], test_backend: str
+    ) -> None:
+        self._plan = plan
+        self._test = test
+        self._test_backend = test_backend
+        self._services_backend = plan.backend or _backend_of(declared_functions(plan.services))
+        self._test_error: BaseException | None = None
+        self._cluster = Cluster(
+            plan.size,
+            seed=plan.seed,
+            settings=plan.settings,
+            services=lambda _: plan.services,
+            platform_events=True,
+        )
+        self._loop = VirtualTimeLoop(self._cluster._sim)
+        if self._services_backend == "asyncio":
+            for machine in self._cluster._machines:
+                machine.adapter_factory = partial(_front_end_of, machine, self._loop)
+
+    def run(self) -> None:
+        try:
+            with closing(self._loop):
+                self._cluster._run(self._scenario, self._plan.timeout)
+            if self._test_error is not None:
+                raise self._test_error
+        except Exception as error:
+            error.add_note(
+                f"simulated cluster of {self._plan.size} nodes, seed {self._plan.seed}; the test "
+                f"ran under {self._test_backend} and the services under {self._services_backend} "
+                "(override with backend=)"
+            )
+            raise
+
+    async def _scenario(self, nodes: Cluster) -> None:
+        await self._prepare(nodes)
+        if self._test_backend == "trio":
+            await self._run_test(nodes)
+        else:
+            asyncio_cluster = AsyncioCluster(nodes, self._loop)
+            run_in_asyncio = asyncio_cluster._front_end.adapt(self._run_test)
+            await run_in_asyncio(asyncio_cluster)
+        self._loop.cancel_tasks(None)
+        if isinstance(self._test_error, Exception):
+            raise self._test_error  # It takes precedence over failures while the nodes stop.
+
+    async def _prepare(self, nodes: Cluster) -> None:
+        plan = self._plan
         await nodes.ready()
         for node in nodes.nodes:
-            await wait_discovered(node, size, services)
-        if has_auth:
-            nodes._identities = await set_up_accounts(nodes[0], accounts, policy)
+            await wait_discovered(node, plan.size, plan.services)
+        if plan.accounts is not None or plan.policy is not None:
+            nodes._identities = await set_up_accounts(nodes[0], plan.accounts, plan.policy)
             for node in nodes.nodes:
                 await catch_up(node)
 
-    def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-        signature = inspect.signature(test)
-        parameters = list(signature.parameters.values())
-        position = 1 if parameters and parameters[0].name in ("self", "cls") else 0
-
-        @wraps(test)
-        def run(*arguments: Any, **options: Any) -> None:
-            for_test = backend or _backend_of([test])
-            for_services = backend or _backend_of(declared_functions(services))
-            nodes = Cluster(
-                size,
-                seed=seed,
-                settings=settings,
-                services=lambda _: services,
-                platform_events=True,
-            )
-            loop = VirtualTimeLoop(nodes._sim)
-            if for_services == "asyncio":
-                for machine in nodes._machines:
-                    machine.adapter_factory = partial(_front_end_of, machine, loop)
-            failures: list[BaseException] = []
-
-            async def run_test(test_cluster: Any) -> None:
-                try:
-                    await test(
-                        *arguments[:position], test_cluster, *arguments[position:], **options
-                    )
-                except (trio.Cancelled, GeneratorExit):
-                    raise
-                # This includes the outcomes of `pytest.fail` and `pytest.skip`, which aren't errors
-                # and would otherwise be wrapped on their way out.
-                except BaseException as error:
-                    if nodes._sim.failure is None:
-                        failures.append(error)
-
-            async def scenario(nodes: Cluster) -> None:
-                await prepare(nodes)
-                if for_test == "trio":
-                    await run_test(nodes)
-                else:
-                    asyncio_cluster = AsyncioCluster(nodes, loop)
-                    await asyncio_cluster._front_end.adapt(run_test)(asyncio_cluster)
-                loop.cancel_tasks(None)
-                if failures and isinstance(failures[0], Exception):
-                    raise failures[0]  # It takes precedence over failures while the nodes stop.
-
-            try:
-                with closing(loop):
-                    nodes._run(scenario, timeout)
-                if failures:
-                    raise failures[0]
-            except Exception as error:
-                error.add_note(
-                    f"simulated cluster of {size} nodes, seed {seed}; the test ran under "
-                    f"{for_test} and the services under {for_services} (override with backend=)"
-                )
-                raise
-
-        others = [*parameters[:position], *parameters[position + 1 :]]
-        # Hide the cluster's parameter, or pytest would look for a fixture with the same name.
-        run.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
-        return run
-
-    return decorate
+    async def _run_test(self, nodes: Any) -> None:
+        try:
+            await self._test(nodes)
+        except (trio.Cancelled, GeneratorExit):
+            raise
+        # This includes the outcomes of `pytest.fail` and `pytest.skip`, which aren't errors and
+        # would otherwise be wrapped on their way out.
+        except BaseException as error:
+            # Once the simulation has failed, the test's error would only hide the cause.
+            if self._cluster._sim.failure is None:
+                self._test_error = error
 
 
 def _front_end_of(machine: ClusterMachine, loop: VirtualTimeLoop, portal: Any, _: Any) -> Any:
@@ -170,22 +207,41 @@ def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "
     seen: set[CodeType] = set()
     while todo:
         value = todo.pop()
-        name = value.__name__ if isinstance(value, ModuleType) else ""
-        if inspect.isroutine(value) or inspect.isclass(value):
-            name = getattr(value, "__module__", None) or ""
-        package = name.partition(".")[0]
+        package = _package_of(value)
         if package == "trio":
             return "trio"
-        value = getattr(value, "__func__", None) if inspect.ismethod(value) else value
-        if inspect.isfunction(value):
-            todo += filter(None, [getattr(value, "__wrapped__", None)])
-            if package != "microos" and value.__code__ not in seen:
-                seen.add(value.__code__)
-                names = _names_in(value.__code__)
-                todo += [value.__globals__.get(n, trio if n == "trio" else None) for n in names]
+        if inspect.ismethod(value):
+            value = value.__func__
+        if not inspect.isfunction(value):
+            continue
+        if wrapped := getattr(value, "__wrapped__", None):
+            todo.append(wrapped)
+        # microos itself uses trio, which says nothing about the code that calls it.
+        if package != "microos" and value.__code__ not in seen:
+            seen.add(value.__code__)
+            for name in _names_in(value.__code__):
+                if name in value.__globals__:
+                    todo.append(value.__globals__[name])
+                elif name == "trio":  # The function imports it locally.
+                    return "trio"
     return "asyncio"
 
 
+def _package_of(value: object) -> str:
+    """Return the top-level package of a module, function or class, or else an empty string."""
+    if isinstance(value, ModuleType):
+        module_name = value.__name__
+    elif inspect.isroutine(value) or inspect.isclass(value):
+        module_name = getattr(value, "__module__", None) or ""
+    else:
+        return ""
+    return module_name.partition(".")[0]
+
+
 def _names_in(code: CodeType) -> list[str]:
-    nested = [each for each in code.co_consts if isinstance(each, CodeType)]
-    return [*code.co_names, *(name for each in nested for name in _names_in(each))]
+    """Return the global and attribute names that some code uses, including in nested functions."""
+    names = list(code.co_names)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            names += _names_in(constant)
+    return names

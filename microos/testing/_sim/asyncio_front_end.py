@@ -123,7 +123,8 @@ class AsyncioCluster:
     """A `Cluster` as an asyncio test sees it."""
 
     def __init__(self, cluster: Cluster, loop: VirtualTimeLoop) -> None:
-        self._cluster, self._loop = cluster, loop
+        self._cluster = cluster
+        self._loop = loop
         self._proxies: dict[Node, Any] = {}
         self._front_end = SimulatedFrontEnd(loop, Portal(self._spawn), None)
 

@@ -157,8 +157,12 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
 
     def _iterate(self) -> None:
         """Run the callbacks that are due, while asyncio and libraries see this loop as running."""
-        due, self._due = self._due, deque()
-        outer = asyncio._get_running_loop(), sniffio.thread_local.name, sys.get_asyncgen_hooks()
+        # Callbacks that these callbacks schedule wait for the next iteration, so that time passes.
+        due = self._due
+        self._due = deque()
+        outer_loop = asyncio._get_running_loop()
+        outer_library = sniffio.thread_local.name
+        outer_hooks = sys.get_asyncgen_hooks()
         asyncio._set_running_loop(self)
         sniffio.thread_local.name = "asyncio"
         sys.set_asyncgen_hooks(None, self._asyncgen_finalizer_hook)  # type: ignore[attr-defined]
@@ -169,9 +173,9 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
                 elif not handle.cancelled():
                     handle._run()
         finally:
-            asyncio._set_running_loop(outer[0])
-            sniffio.thread_local.name = outer[1]
-            sys.set_asyncgen_hooks(*outer[2])
+            asyncio._set_running_loop(outer_loop)
+            sniffio.thread_local.name = outer_library
+            sys.set_asyncgen_hooks(*outer_hooks)
 
     def cancel_tasks(self, gate: Gate | None) -> None:
         """Cancel the tasks of a process, or those of the test if `gate` is None."""
@@ -186,6 +190,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
                 break
             for task in tasks:
                 task.cancel()
+            # Disown the callbacks, or a process that is still suspended would hold them back.
             self._due = deque((handle, None) for handle, _ in self._due)
             self._iterate()
         super().close()

@@ -78,12 +78,12 @@ class SimulationClock(trio.abc.Clock):
 
     def _step(self, deadline: float) -> None:
         sim = self._sim
-        due = sim.next()
-        native = None if deadline == inf else max(sim.now, instant(deadline))
-        if due is not None and (native is None or due <= native):
+        next_event = sim.next()
+        trio_deadline = None if deadline == inf else max(sim.now, instant(deadline))
+        if next_event is not None and (trio_deadline is None or next_event <= trio_deadline):
             sim.run_instant()
-        elif native is not None:
-            sim.advance(native)
+        elif trio_deadline is not None:
+            sim.advance(trio_deadline)
         elif sim.failure is None:
             sim.fail(
                 "liveness",
@@ -91,6 +91,7 @@ class SimulationClock(trio.abc.Clock):
                 f"deadlock: all tasks are blocked: {self.describe_blocked()}",
             )
         else:
+            # The run has failed, but tasks remain. Let time pass until the caller gives up on them.
             sim.advance(sim.now + SECOND)
 
 
@@ -132,6 +133,7 @@ class MachineClock:
         if self._offset / 1e9 >= at:
             return 0
         time = (instant(at) - self._offset) * MILLION // self._ratio
+        # That estimate is rounded, so step to the exact nanosecond.
         while self.now_at(time) < at:
             time += 1
         while time > 0 and self.now_at(time - 1) >= at:

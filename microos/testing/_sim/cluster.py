@@ -103,7 +103,7 @@ class ClusterMachine(NodeMachine):
         return self.sync_ns // 4 + exponential(self.chance.getrandbits(64), self.sync_ns)
 
     def settings(self) -> Settings:
-        own = {
+        assigned = {
             "name": self.name,
             "bind": f"{self.ip}:{PORT}",
             "seeds": self.cluster._seeds,
@@ -112,8 +112,8 @@ class ClusterMachine(NodeMachine):
         }
         settings = self.cluster.settings
         if self.cluster._zones:
-            own["ring"] = replace(settings.ring, zone=self.cluster._zones[self.number])
-        return replace(settings, **{**own, **self.changes})
+            assigned["ring"] = replace(settings.ring, zone=self.cluster._zones[self.number])
+        return replace(settings, **{**assigned, **self.changes})
 
     def observe(self, boot: int, source: str, what: object) -> None:
         sim = self.cluster._sim
@@ -277,7 +277,14 @@ class Cluster(AccountAccess):
     @property
     def nodes(self) -> list[Node]:
         """The running nodes, in order of machine number."""
-        return [m.node for m in self._machines if m.running and m.node is not None]
+        return list(self._running_nodes().values())
+
+    def _running_nodes(self) -> dict[int, Node]:
+        return {
+            machine.number: machine.node
+            for machine in self._machines
+            if machine.running and machine.node is not None
+        }
 
     @property
     def now(self) -> float:
@@ -338,17 +345,18 @@ class Cluster(AccountAccess):
         await self.wait_until(self._has_converged, within, "cluster readiness")
 
     def _has_converged(self) -> bool:
-        running = [m for m in self._machines if m.running]
-        return all(
-            m.node is not None
-            # Check this first, because it is cheap and usually false.
-            and features_of(m.node).kernel.readiness.is_ready
-            and not features_of(m.node).kernel.log.is_stale
-            and (s := m.node.statistics())
-            and s.members_alive == len(running)
-            and s.leader
-            for m in running
-        )
+        running = [machine for machine in self._machines if machine.running]
+        for machine in running:
+            if machine.node is None:
+                return False
+            # Check this before the statistics, because it is cheap and usually decides.
+            kernel = features_of(machine.node).kernel
+            if not kernel.readiness.is_ready or kernel.log.is_stale:
+                return False
+            statistics = machine.node.statistics()
+            if statistics.members_alive != len(running) or not statistics.leader:
+                return False
+        return True
 
     @property
     def seed(self) -> int:
@@ -361,13 +369,14 @@ class Cluster(AccountAccess):
         Raises:
             AssertionError: If no running node is the leader.
         """
-        leaders = [
-            m.number
-            for m in self._machines
-            if m.running and m.node is not None and m.node.statistics().role == "leader"
-        ]
-        assert leaders, "no running node is the leader"
-        return max(leaders, key=lambda number: self[number].statistics().raft_term)
+        terms = {}
+        for number, node in self._running_nodes().items():
+            statistics = node.statistics()
+            if statistics.role == "leader":
+                terms[number] = statistics.raft_term
+        assert terms, "no running node is the leader"
+        # A deposed leader may not know it yet, but it has an older term.
+        return max(terms, key=lambda number: terms[number])
 
     # Inspection.
 
@@ -477,7 +486,7 @@ class Cluster(AccountAccess):
             bucket: The name of a bucket in the in-memory store.
             key: The key, which doesn't have to exist.
         """
-        running = {m.node.id: m.number for m in self._machines if m.running and m.node is not None}
+        running = {node.id: number for number, node in self._running_nodes().items()}
         ring, _ = features_of(self.nodes[0]).kernel.ring.current()
         owners = ring.current(slot_of(seed_of(bucket), key.encode()))
         return [running[owner.node_id] for owner in owners if owner.node_id in running]

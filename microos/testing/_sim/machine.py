@@ -130,6 +130,7 @@ class NodeMachine(SimulatedMachine):
         )
 
     async def wait(self, delay: int) -> None:
-        lot, gate = trio.lowlevel.ParkingLot(), self.gate
+        lot = trio.lowlevel.ParkingLot()
+        gate = self.gate  # By the time the delay is over, `self.gate` may be another process's.
         self.sim.after(delay, lambda: gate(lot.unpark_all))
         await lot.park()

@@ -113,6 +113,7 @@ class Bottleneck:
         self._turn += size
         if stream._dead:  # A reset empties the sender's socket buffer.
             queue.clear()
+        # The dictionary's order is the round robin: reinserting a stream sends it to the back.
         if not queue or self._turn >= BOTTLENECK_SEGMENT:
             del self._queues[stream]
             self._turn = 0
@@ -172,9 +173,14 @@ class MemoryNetwork:
         """Reset all connections between two hosts, and add them to `rejected` to block new ones."""
         for here, there in ((a, b), (b, a)):
             self.rejected.add((here, there))
-            for stream in list(self._hosts[here].streams if here in self._hosts else ()):
-                if stream._out._to == there:
-                    stream.reset()
+            for stream in self._streams_between(here, there):
+                stream.reset()
+
+    def _streams_between(self, here: str, there: str) -> list[MemoryStream]:
+        """Return the ends that the host `here` has of its open connections with `there`."""
+        if here not in self._hosts:
+            return []
+        return [stream for stream in self._hosts[here].streams if stream._out._to == there]
 
     def passes_datagram(self, sender: str, receiver: str) -> bool:
         """Return whether the firewalls let a datagram through, and track its flow."""
@@ -194,9 +200,8 @@ class MemoryNetwork:
         Args:
             acknowledged: Whether the sender still receives TCP ACKs, as it would from a proxy.
         """
-        for stream in self._hosts[sender].streams if sender in self._hosts else ():
-            if stream._out._to == receiver:
-                stream._out.drop(acknowledged=acknowledged)
+        for stream in self._streams_between(sender, receiver):
+            stream._out.drop(acknowledged=acknowledged)
 
     def host_at(self, address: Address) -> str | None:
         """Return the name of the host at an address, or None if there is no host."""
@@ -418,13 +423,16 @@ class _Dial:
         if denial == "reject" or (self._host.name, target) in self._host.hub.rejected:
             rules.after(SECOND // 1000, self._refuse)
             return
-        delay = None if target is None or denial else rules.segment(self._host.name, target)
-        if target is None or delay is None:
+        delay = None
+        if target is not None and not denial:
+            delay = rules.segment(self._host.name, target)
+        if delay is None:  # Nothing responds, so the attempt hangs, as a lost SYN would.
             self._retry(self.send)
         else:
             rules.after(delay, self._arrive)
 
     def _arrive(self) -> None:
+        """Handle the attempt at the target host, whose kernel accepts, refuses or ignores it."""
         if self._done or not self._host.up:
             return
         hub = self._host.hub
@@ -442,7 +450,7 @@ class _Dial:
             if listener.offer(theirs):
                 self._stream = ours
                 self._reply(target.name, self._connected)
-            else:
+            else:  # The backlog is full, so the attempt is ignored, as on Linux.
                 ours.end()
                 theirs.end()
                 self._retry(self.send)
@@ -576,10 +584,10 @@ def pair(
     a: MemoryHost, b: MemoryHost, at_a: Address, at_b: Address
 ) -> tuple[MemoryStream, MemoryStream]:
     """Return the two ends of a new connection."""
-    ours, theirs = MemoryStream(a, at_a, at_b), MemoryStream(b, at_b, at_a)
-    forward, backward = _Direction(ours, theirs), _Direction(theirs, ours)
-    ours._out, ours._in = forward, backward
-    theirs._out, theirs._in = backward, forward
+    ours = MemoryStream(a, at_a, at_b)
+    theirs = MemoryStream(b, at_b, at_a)
+    ours._out = theirs._in = _Direction(ours, theirs)
+    theirs._out = ours._in = _Direction(theirs, ours)
     return ours, theirs
 
 
@@ -620,17 +628,18 @@ class _Direction:
         bottleneck = self._source.host.hub.bottlenecks.get(self._to)
         self.outstanding += len(data or b"")
         if bottleneck is None or data is None:
-            self._send(self._sent, data, 0, 0)
+            self._send(self._sent, data)
             self._sent += 1
             return
         for start in range(0, len(data), BOTTLENECK_SEGMENT):
             part = data[start : start + BOTTLENECK_SEGMENT]
-            bottleneck.carry(self, len(part), partial(self._send, self._sent, part, 0, 0))
+            bottleneck.carry(self, len(part), partial(self._send, self._sent, part))
             self._sent += 1
 
     def drop(self, *, acknowledged: bool) -> None:
         """Never deliver another segment, not even a reset."""
-        self._is_dropped, self._is_swallowed = True, acknowledged
+        self._is_dropped = True
+        self._is_swallowed = acknowledged
 
     def is_passable(self) -> bool:
         """Return whether a segment would reach an open socket within three transmissions."""
@@ -650,7 +659,8 @@ class _Direction:
         if delay is not None and not self._is_dropped:
             self._rules.after(delay, self._sink.reset)
 
-    def _send(self, number: int, data: bytes | None, waited: int, retries: int) -> None:
+    def _send(self, number: int, data: bytes | None, waited: int = 0, retries: int = 0) -> None:
+        """Transmit a segment, whose earlier `retries` have taken `waited` nanoseconds."""
         if self._dead or self._is_swallowed:
             return
         delay = self._rules.segment(self._from, self._to)
@@ -673,6 +683,8 @@ class _Direction:
         if self._dead:
             return
         host = self._sink.host
+        # A host that crashed silently doesn't respond until a new process has replaced it. That
+        # one doesn't know the connection, and resets it below.
         if host.silent and host.hub._hosts[host.name] is host:
             self._resend(number, data, waited, retries)
             return
@@ -681,6 +693,8 @@ class _Direction:
             if data is not None:
                 self._sink._out.signal_reset()
             return
+
+        # Segments overtake each other, so each one waits here until all earlier ones have arrived.
         self._out_of_order[number] = data
         while self._expected in self._out_of_order:
             part = self._out_of_order.pop(self._expected)

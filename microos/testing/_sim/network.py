@@ -18,19 +18,23 @@ from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.simulation import (
     MILLISECOND,
     SECOND,
-    U64,
     Simulation,
     exponential,
     uniform,
 )
 
 PPM = 1_000_000
+LOW_48_BITS = (1 << 48) - 1
 RARE_ONE_IN = 1000
 RARE_FACTOR = 100
 DELAY_MAX = 10 * SECOND
 
 COPIES, FLIP, LOSS, LATENCY, CHUNK, BIAS = range(6)
 """Salts, which make the random decisions about one packet independent of each other."""
+
+FLIP_POSITION = FLIP + 16
+SEGMENT = 32
+"""Added to a salt for stream segments, which are numbered separately from datagrams."""
 
 LinkFault = Literal["drop", "outbound", "inbound", "reset"]
 """How a link fails; see `Cluster.break_link`."""
@@ -105,9 +109,9 @@ class SimulatedNetwork:
     def restore(self, sender: str, receiver: str) -> None:
         """Undo one call to `cut`, unless `clear_faults` has already restored the link."""
         key = (sender, receiver)
-        left = self._cuts.get(key, 1) - 1
-        if left:
-            self._cuts[key] = left
+        remaining = self._cuts.get(key, 1) - 1
+        if remaining:
+            self._cuts[key] = remaining
         else:
             self._cuts.pop(key, None)
 
@@ -153,24 +157,24 @@ class SimulatedNetwork:
             return ()
         fault_profile = self.fault_profile
         chance = self.sim.chance
-        if fault_profile.loss_ppm and chance(link.id, number, LOSS) % PPM < fault_profile.loss_ppm:
+        # Each `and` saves computing a hash per packet for a fault that is switched off.
+        loss = fault_profile.loss_ppm
+        if loss and chance(link.id, number, LOSS) % PPM < loss:
             return ()
-        if (
-            fault_profile.corruption_ppm
-            and chance(link.id, number, FLIP) % PPM < fault_profile.corruption_ppm
-        ):
-            data = _flip_bit(data, chance(link.id, number, FLIP + 16))
+        corruption = fault_profile.corruption_ppm
+        if corruption and chance(link.id, number, FLIP) % PPM < corruption:
+            data = _flip_bit(data, chance(link.id, number, FLIP_POSITION))
+
+        # A datagram's delay is drawn with an even number, and its duplicate's with the odd one.
         delay = self._delay(link, sender, receiver, 2 * number)
         if fault_profile.in_order:
             link.arrives = max(self.sim.now + delay, link.arrives)
             delay = link.arrives - self.sim.now
-        first = (delay, data)
-        if (
-            fault_profile.duplication_ppm
-            and chance(link.id, number, COPIES) % PPM < fault_profile.duplication_ppm
-        ):
-            return first, (self._delay(link, sender, receiver, 2 * number + 1), data)
-        return (first,)
+        duplication = fault_profile.duplication_ppm
+        if duplication and chance(link.id, number, COPIES) % PPM < duplication:
+            duplicate_delay = self._delay(link, sender, receiver, 2 * number + 1)
+            return (delay, data), (duplicate_delay, data)
+        return ((delay, data),)
 
     def segment(self, sender: str, receiver: str) -> int | None:
         link = self._link(sender, receiver)
@@ -178,9 +182,9 @@ class SimulatedNetwork:
         link.segments = number + 1
         if self._cuts and (sender, receiver) in self._cuts:
             return None
-        delay = self._delay(link, sender, receiver, 2 * number, 32)
+        delay = self._delay(link, sender, receiver, 2 * number, SEGMENT)
         loss = self.fault_profile.loss_ppm
-        if loss and self.sim.chance(link.id, number, LOSS + 32) % PPM < loss:
+        if loss and self.sim.chance(link.id, number, LOSS + SEGMENT) % PPM < loss:
             delay += 200 * MILLISECOND  # TCP retransmits the lost segment.
         return delay
 
@@ -189,7 +193,7 @@ class SimulatedNetwork:
         number = link.segments
         link.segments = number + 1
         bits = self.sim.chance(link.id, number, CHUNK)
-        if bits & 3 or size == 1:
+        if bits & 3 or size == 1:  # Three reads in four return all that is available.
             return size
         return uniform(bits, 1, size + 1)
 
@@ -210,7 +214,8 @@ class SimulatedNetwork:
         delay = fault_profile.latency_min_ns + exponential(bits, fault_profile.latency_mean_ns)
         if fault_profile.bias:
             delay += delay * link.bias // PPM
-        if fault_profile.rare and (bits & (U64 >> 16) - 1) % RARE_ONE_IN == 0:
+        # `exponential` only reads the top bits, so the low ones are an independent draw.
+        if fault_profile.rare and (bits & LOW_48_BITS) % RARE_ONE_IN == 0:
             delay *= RARE_FACTOR
         if self._distances:
             delay += self._distances.get((sender, receiver), 0)

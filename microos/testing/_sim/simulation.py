@@ -23,6 +23,7 @@ import random
 from collections.abc import Callable
 from decimal import Context, Decimal
 from itertools import count
+from math import ceil
 
 import msgspec
 import xxhash
@@ -36,7 +37,9 @@ TIME_MAX = (1 << 23) * SECOND
 Below this bound, a time in floating-point seconds still has nanosecond resolution.
 """
 
-FAULT, ORDINARY = 0, 1
+# The ranks of events.
+FAULT = 0
+ORDINARY = 1
 
 U64 = 1 << 64
 TABLE_BITS = 12
@@ -76,7 +79,8 @@ class SimulationTimer:
         self.fn = None
 
     def fire(self) -> None:
-        fn, self.fn = self.fn, None
+        fn = self.fn
+        self.fn = None
         if fn is not None:
             fn()
 
@@ -107,7 +111,9 @@ class Simulation:
         self._sequence = count()
         self._hash = xxhash.xxh3_128()
         self._events_per_second = events_per_second
-        self._storm = (0, 0)
+        self._current_second = 0
+        self._executed_at_second = 0
+        """The value of `executed` after the first event in `_current_second`."""
 
     # Time.
 
@@ -128,7 +134,7 @@ class Simulation:
     def next(self) -> int | None:
         """Return the time of the earliest event, or None if no event is scheduled."""
         heap = self._heap
-        while heap and heap[0][3].fn is None:
+        while heap and heap[0][3].fn is None:  # Drop the timers that have been cancelled.
             heapq.heappop(heap)
         return heap[0][0] if heap else None
 
@@ -145,7 +151,7 @@ class Simulation:
         self.advance(at)
         heap = self._heap
         while heap and heap[0][0] == at:
-            timer = heapq.heappop(heap)[3]
+            _, _, _, timer = heapq.heappop(heap)
             if timer.fn is not None:
                 self._count_event()
                 timer.fire()
@@ -166,11 +172,11 @@ class Simulation:
 
     def _count_event(self) -> None:
         self.executed += 1
-        second, started = self._storm
-        now = self.now // SECOND
-        if now != second:
-            self._storm = (now, self.executed)
-        elif self.executed - started > self._events_per_second:
+        second = self.now // SECOND
+        if second != self._current_second:
+            self._current_second = second
+            self._executed_at_second = self.executed
+        elif self.executed - self._executed_at_second > self._events_per_second:
             self.fail(
                 "storm",
                 "events",
@@ -219,7 +225,8 @@ class Simulation:
 
 def instant(time: float) -> int:
     """Return the first nanosecond t with t / 1e9 >= time, so that no timer fires early."""
-    t = -int(-time * 1e9 // 1)
+    t = ceil(time * 1e9)
+    # Floating-point rounding can make that miss in either direction.
     while t / 1e9 < time:
         t += 1
     while t > 0 and (t - 1) / 1e9 >= time:
@@ -234,7 +241,7 @@ def uniform(bits: int, low: int, high: int) -> int:
 
 def exponential(bits: int, mean: int) -> int:
     """Map 64 random bits to an exponentially distributed integer, at most 9 times the mean."""
-    return EXPONENTIAL[bits >> 64 - TABLE_BITS] * mean // TABLE_ONE
+    return EXPONENTIAL[bits >> (64 - TABLE_BITS)] * mean // TABLE_ONE
 
 
 def _exponential_table() -> tuple[int, ...]:

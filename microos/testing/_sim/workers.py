@@ -96,7 +96,7 @@ class SimulatedWorker(WorkerRegistry):
         self._shared.live[self._path] = None
         self._write()
         disk = None
-        with suppress(StorageError):
+        with suppress(StorageError):  # Another worker holds the lock, so this one is an observer.
             disk = await self.acquire_directory()
         sharing = DirectorySharing(self, settings, self._run_member)
         runtime = self._machine.runtime(
@@ -104,14 +104,14 @@ class SimulatedWorker(WorkerRegistry):
             lambda source, event: self._observe(self._node, source, event),
             disk or MemoryDisk().attach(),
         )
+        is_member = disk is not None
+        runtime = replace(runtime, is_shared=is_member, workers=self)
+        node_settings = sharing.member_settings if is_member else sharing.observer_settings()
         async with open_in_runtime(
-            replace(runtime, is_shared=disk is not None, workers=self),
-            sharing.observer_settings() if disk is None else sharing.member_settings,
-            services,
-            make_adapter=make_adapter,
+            runtime, node_settings, services, make_adapter=make_adapter
         ) as node:
             self._node = node
-            if disk is not None:
+            if is_member:
                 self.member = node
             await sharing.start(features_of(node).kernel)
             yield node
@@ -133,6 +133,8 @@ class SimulatedWorker(WorkerRegistry):
         is_exiting: Callable[[], bool],
         body: Callable[[Kernel], Awaitable[None]],
     ) -> None:
+        """Run the directory's member beside this worker's own node, after a takeover."""
+
         def observe(source: str, event: object) -> None:
             if source not in ("gossip", "ring"):  # The worker's own node reports these.
                 self._observe(self.member, source, event)
@@ -153,7 +155,7 @@ class SimulatedWorker(WorkerRegistry):
                     await body(kernel)
                 await kernel.shutdown.stop()
                 self._member_stopped.set()
-                await trio.sleep_forever()
+                await trio.sleep_forever()  # The caller of `stop` ends the process.
         finally:
             self.member = None
 
