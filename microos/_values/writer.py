@@ -281,11 +281,12 @@ class ValueWriter:
                 return dumped
             return self.write(value.root, shape.fields["root"].shape)
 
+        plain: dict[Any, Any]
         if WHOLE_MODEL not in shape.serialized:
             plain = self._model_fields(value, shape, dumped)
         elif isinstance(dumped, dict):
             # The dump uses the field names, but the validator expects their aliases.
-            keys_by_name: dict[Any, Any] = {field.name: key for key, field in shape.fields.items()}
+            keys_by_name = {field.name: key for key, field in shape.fields.items()}
             plain = {keys_by_name.get(name, name): item for name, item in dumped.items()}
         else:
             return dumped
