@@ -122,7 +122,7 @@ async def test_a_data_connection_closes_with_its_link(
     a, b, _ = await connect(sim, nursery)
     assert len(b.links.data) == 1
     # A hostile peer would keep its end open.
-    a.links.data.link_lost = lambda node_id, linger: None  # type: ignore[method-assign]
+    a.links.data.link_lost = lambda node_id, *, linger: None  # type: ignore[method-assign]
 
     if ending == "closed":
         b.links.close(a.node, "revoked")
