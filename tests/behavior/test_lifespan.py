@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -184,3 +185,24 @@ def test_invalid_hooks_are_rejected() -> None:
         shop.lifespan(lambda: None)
     with pytest.raises(TypeError, match="must not take any parameters"):
         shop.lifespan(lambda node: (yield))
+
+
+def test_a_def_hook_keeps_its_thread_and_its_context_across_its_yield() -> None:
+    shop = microos.Service("shop")
+    threads: list[threading.Thread] = []
+    is_open = ContextVar[bool]("is_open")
+
+    @shop.lifespan
+    def connection() -> Iterator[None]:
+        threads.append(threading.current_thread())
+        token = is_open.set(True)
+        yield
+        # A pool could reuse the thread by chance, but this fails unless the job is the same too.
+        is_open.reset(token)
+        threads.append(threading.current_thread())
+
+    with blocking.open(shop, settings=SETTINGS.replace(**NO_EXPIRY)):
+        pass
+
+    opened_in, closed_in = threads
+    assert closed_in is opened_in

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from microos.db._workers import DatabaseThreadPool
 from microos.errors import OverloadedError
@@ -125,3 +125,13 @@ async def test_waiting_jobs_of_one_kind_run_as_a_batch() -> None:
 
     assert [sorted(each) for each in batches] == [[0, 1, 2]]
     assert results == {0: "failed", 1: 2, 2: 4}
+
+
+async def test_a_lone_job_does_not_wait_for_a_batch_to_form(autojump_clock: MockClock) -> None:
+    workers = DatabaseThreadPool(1)
+    submitted_at = trio.current_time()
+
+    result = await workers.run(lambda: "alone", batch=list, item="in a batch")
+
+    assert result == "alone"
+    assert trio.current_time() == submitted_at

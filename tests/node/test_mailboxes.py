@@ -138,3 +138,24 @@ def test_the_next_reader_gets_the_message_that_a_cancelled_one_was_fetching() ->
                 assert await read(boxes, "jobs") == [b"job"]
 
     run_cluster(scenario, 2, first=1, seeds=1)
+
+
+def test_a_message_within_one_process_does_not_overtake_an_earlier_one_to_a_group(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # An idle node delivers its own messages at once, so make it batch them, as it does under load.
+    monkeypatch.setattr("microos._cluster.calls.driver.BATCH_THRESHOLD", 0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        boxes = mailboxes(cluster[0])
+        name = await boxes.create("a")
+        await boxes.add("room", name)
+
+        await boxes.send_to_group("room", b"first")
+        await boxes.send_to_group("room", b"second")
+        await boxes.send(name, b"third")
+
+        assert await read(boxes, name) == [b"first", b"second", b"third"]
+
+    run_cluster(scenario, 1)

@@ -8,6 +8,7 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -88,6 +89,15 @@ def hang_until(folder: str, attempt: int) -> int:
             time.sleep(0.05)
         ctypes.PyDLL(None).sleep(600)
     return task.attempt
+
+
+@service.task(attempts=1)
+def has_open(path: str) -> bool:
+    for descriptor in os.listdir("/dev/fd"):
+        with suppress(OSError):  # The listing includes the descriptor that it was read through.
+            if os.path.samestat(os.fstat(int(descriptor)), os.stat(path)):
+                return True
+    return False
 
 
 @service.task

@@ -21,6 +21,7 @@ import microos.aio
 from microos import RemoteError, Service, Settings, SettingsError, blocking, testing
 from microos._base import limits, platform
 from microos._execution.current_node import lazy_nodes
+from microos._net.local import WORKERS_DIRECTORY
 from tests.proc.processes import Processes, eventually
 from tests.task import jobs
 
@@ -80,6 +81,17 @@ def test_a_child_has_the_node_resources_middleware_and_telemetry_of_its_parent(
     kind, _, frames = next(each.exc_info for each in caplog.records if each.exc_info)
     assert kind is jobs.OddError
     assert traceback.extract_tb(frames)[-1].name == "raise_error"
+
+
+def test_a_child_keeps_the_registration_of_its_parent_locked(tmp_path: Path) -> None:
+    settings = Settings.local(data_dir=tmp_path, task={"processes": 1})
+    with blocking.open(jobs.service, settings=settings) as node:
+        (registration,) = (tmp_path / WORKERS_DIRECTORY).iterdir()
+
+        handle = node.tasks.enqueue(jobs.has_open, str(registration))
+
+        # The lock lasts for as long as any process has the inherited descriptor open.
+        assert handle.result(timeout=PATIENCE)
 
 
 def test_a_crash_a_hang_or_a_leak_costs_only_its_own_child(tmp_path: Path) -> None:

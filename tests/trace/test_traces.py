@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from typing import Any
@@ -15,6 +16,7 @@ from microos._telemetry.trace_context import RemoteParent
 from microos.errors import RemoteError, UncertainError
 from microos.service._service import Service
 from microos.settings import Settings
+from microos.trace._export import start_exporter
 from tests.acceptance.work import AGAIN, Work, fail_unavailable
 from tests.sim.scenario import Cluster, run_cluster
 from tests.spans import trace_id_of
@@ -398,3 +400,28 @@ def test_a_request_that_succeeds_after_a_failed_attempt_has_not_failed() -> None
     run_cluster(
         scenario, 3, seed=69, services=work, middleware=[work.middleware], settings=settings
     )
+
+
+def test_a_trace_is_not_exported_from_the_thread_of_its_node() -> None:
+    shop = Shop()
+    senders: set[threading.Thread] = set()
+
+    def send(spans: Sequence[Span]) -> None:
+        senders.add(threading.current_thread())
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for node in cluster.nodes:
+            node.traces._exporters = [exporter]
+        with pytest.raises(RemoteError):
+            await cluster[0].call(shop.order, "bob")
+        await trio.sleep(4.0)
+
+    exporter = start_exporter("http://zipkin", send, lambda source, diagnostic: None)
+    try:
+        run_cluster(scenario, 3, seed=61, services=shop)
+    finally:
+        exporter.stop()
+        exporter._thread.join()
+
+    assert senders == {exporter._thread}
