@@ -214,6 +214,8 @@ class LazyNode:
         if self._node is None and self._is_used_by_own_code():
             return front_ends_of(handle_of(hosting_node.get())).node_for_threads
 
+        # Threads that queue up behind a failing attempt share its error, rather than each making a
+        # slow attempt of its own. An error that was there before we queued doesn't count.
         earlier_failure = self._failure
         with self._lock:
             if self._failure is not None and self._failure is not earlier_failure:

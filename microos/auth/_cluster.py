@@ -99,17 +99,19 @@ class ClusterCredentials(Handle):
             ValueError: If an argument is out of range.
         """
         self._kernel.access.require_scope("cluster.token", ADMIN)
+
         require_list("services", services)
         require_seconds("ttl", ttl)
         require_count("uses", uses)
         if not 1 <= ttl <= JOIN_TOKEN_TTL_MAX:
             raise ValueError(f"ttl must be between 1 and {JOIN_TOKEN_TTL_MAX:g} s, got {ttl!r}")
-        if not uses:
+        if uses == 0:
             raise ValueError("uses must be at least 1, got 0")
         if "" in services:
             raise ValueError(
                 "service names must not be empty; omit `services` to allow all services"
             )
+
         return await self._admission().create_token(services, ttl, uses, timeout, client)
 
     async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:

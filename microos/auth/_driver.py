@@ -79,6 +79,7 @@ class AuthDriver(Handle):
         self._kernel = kernel
         self._settings = settings
         self._access = kernel.access
+
         self.log = AuthLog(kernel, name)
         self.secrets = SecretChecker(kernel, self.log)
         self.issuer = TokenIssuer(kernel, settings, self.log, self.secrets, services)
@@ -86,11 +87,15 @@ class AuthDriver(Handle):
         self.own_token = ServiceToken(kernel, settings, self.log, self.issuer)
         if kernel.settings.oidc.issuer:
             self._trust_provider()
+
+        # Let the authorizer ask us about tokens, and keep it up to date as accounts, rules and
+        # cluster secrets change.
         self._authority = AccountAuthority(kernel, self.issuer, self.own_token)
         kernel.access.register_authority(self._authority)
         kernel.state_machines.register(self.log.state_machine, self._on_event)
         if kernel.keyring is not None:
             kernel.keyring.on_change(self._on_secrets_changed)
+
         kernel.tasks.on_start(self._run)
         self._has_changed = trio.Event()
         """Set when an untrusted client must ask a member about its tokens again."""

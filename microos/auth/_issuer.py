@@ -103,6 +103,9 @@ class TokenIssuer:
         self._settings = settings
         self._clock = kernel.runtime.clock
         self._log = log
+
+        # Trust in a signing key depends on this node's keyring, which the state machine doesn't
+        # have.
         log.state_machine.is_trusted = self._is_trusted
         self.rejections = RejectionAuditor(kernel, log)
         self.tokens = tokens.TokenCodec(
@@ -115,6 +118,8 @@ class TokenIssuer:
         self.provider: ExternalProvider | None = None
         """Verifies the tokens of the external provider, if one is configured."""
         self._secrets = secrets
+
+        # An untrusted client has a member run these operations. A trusted node runs them itself.
         self._issue = MemberOperation(
             kernel, "auth.issue", IssueRequest, Token, self._authenticate_and_issue, idempotent=True
         )
@@ -124,12 +129,15 @@ class TokenIssuer:
         self._bind = MemberOperation(
             kernel, "auth.bind", BindRequest, str, self._bind_here, idempotent=True
         )
+
         self._bound: dict[str, str] = {}
         """The bound copies of the tokens that this node has recently forwarded."""
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
+        """When an unknown key ID last made this node catch up with the Raft log."""
         self._cluster_id = kernel.local.cluster_id.hex()
         """The ID of the cluster that this node last joined, which outlasts a client's outage."""
+
         kernel.telemetry.subscribe(ClusterEstablished, self._cluster_established)
         kernel.state_machines.on_history_replaced(self.tokens.forget_confirmations)
         kernel.reencryption.register(self._reencrypt)
@@ -179,16 +187,19 @@ class TokenIssuer:
         """
         if scopes is None:
             scopes = account.scopes
-        granted = tuple(dict.fromkeys(scopes))
+        granted = tuple(dict.fromkeys(scopes))  # Drop duplicates, but keep the order.
         if missing := sorted(set(granted) - set(account.scopes)):
             raise UnauthorizedError(
                 f"the account {account.name!r} does not have the scope {', '.join(missing)}",
                 reason="invalid_scope",
             )
+
         self._require_fresh_replica()
         keyring = self.keyring()
         key = await self._signing_key()
-        # There must be no checkpoint between this check and the signature.
+
+        # The account may have changed while we waited for the key. There must be no checkpoint
+        # between this check and the signature, or it could change again.
         self._require_unchanged(account, login)
         if ttl is None:
             ttl = self._settings.token_ttl
@@ -363,11 +374,12 @@ class TokenIssuer:
         try:
             return check(token)
         except tokens.UnconfirmedTokenError:
-            pass
+            pass  # The loop below asks a member.
         except tokens.NewerTokenError:
             await self._log.catch_up()
         except tokens.UnknownKeyError:
             await self._look_for_new_keys()
+            # A node that has never joined a cluster has no keys, so it can't call a token forged.
             if not self._cluster_id:
                 reason = self._kernel.readiness.reason()
                 raise NoQuorumError(f"cannot verify tokens yet: {reason}") from None
@@ -378,6 +390,7 @@ class TokenIssuer:
         while True:
             with suppress(tokens.UnconfirmedTokenError):
                 return check(token)
+            # `confirm` stores the response for the next `check`. `run` raises at the deadline.
             request = ConfirmRequest(token, self._log.state_machine.invalidated)
             status = await self._confirm.run(request, deadline - self._clock.now())
             self.tokens.confirm(token, request.invalidated, status)

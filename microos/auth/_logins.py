@@ -78,6 +78,9 @@ class Logins(Handle):
         self._log = driver.log
         self._state_machine = driver.log.state_machine
         self._accounts = accounts
+
+        # Each step runs its `_here` method on a node that holds the accounts. Only the first is
+        # idempotent, because the others create or use up a code or a refresh token.
         self._client_scopes: MemberOperation[ClientRequest, list[str]] = MemberOperation(
             kernel,
             "auth.client",
@@ -244,14 +247,18 @@ class Logins(Handle):
         return list(client.login_scopes)
 
     async def _authorize_here(self, request: AuthorizeRequest, timeout: float) -> str:
+        """Check the client and the user, commit a new authorization code, and return it."""
         client = request.client
         allowed = await self._client_scopes_here(client, timeout)
         check_login_scopes(client.client, request.scopes, allowed)
+
         if request.user.secret is None:  # The caller vouches for the user.
             name = await self._driver.secrets.identify(request.user)
             user = self._accounts._stored(name)
         else:
             user = await self._driver.secrets.authenticate(request.user)
+
+        # Only the code's digest is replicated, so reading the Raft log doesn't reveal the code.
         code = self._driver.new_secret()
         record = AuthorizationCode(
             digest=tokens.digest(code),
@@ -266,6 +273,7 @@ class Logins(Handle):
         return code
 
     async def _exchange_here(self, request: ExchangeRequest, timeout: float) -> Token:
+        """Start a login in exchange for an authorization code, and return its first tokens."""
         client = await self._driver.secrets.identify(request.client)
         if not VERIFIER.fullmatch(request.verifier):
             raise RejectedError(
@@ -274,11 +282,14 @@ class Logins(Handle):
             )
         digest = tokens.digest(request.code)
         await self._require_known(lambda: digest in self._state_machine.codes, "code")
+
         # All refresh tokens of a login share the random prefix from which its ID is derived.
         prefix = self._kernel.runtime.entropy(12).hex()
         refresh_token = f"{prefix}.{self._driver.new_secret()}"
         login_id = login_of(refresh_token)
         assert login_id is not None
+
+        # The state machine compares the redirect URI and the challenge with those of the code.
         context = self._log.audit_context(client)
         command = ExchangeCode(
             context,
@@ -295,11 +306,13 @@ class Logins(Handle):
         )
 
     async def _refresh_here(self, request: RefreshRequest, timeout: float) -> Token:
+        """Replace a login's refresh token, and return the new one with an access token."""
         client = await self._driver.secrets.identify(request.client)
         login_id = login_of(request.token)
         if login_id is None:
             raise UnauthorizedError("the token is not a refresh token", reason="invalid_grant")
         await self._require_known(lambda: login_id in self._state_machine.logins, "refresh token")
+
         # Check the scopes before the command uses up the client's refresh token.
         granted = self._state_machine.logins[login_id].scopes
         for scope in request.scopes or ():
@@ -308,6 +321,8 @@ class Logins(Handle):
                     f"the login doesn't include the scope {scope}; log in again to request it",
                     reason="invalid_scope",
                 )
+
+        # The new token keeps the prefix, which identifies the login (see `login_of`).
         prefix, _, _ = request.token.partition(".")
         next_token = f"{prefix}.{self._driver.new_secret()}"
         command = RefreshLogin(
@@ -363,15 +378,20 @@ class Logins(Handle):
         result = await self._log.submit(command, timeout)
         assert isinstance(result, LoginGranted)
         login = result.login
+
+        # The user or the client may have lost scopes since the login began.
         user = self._accounts._stored(login.account)
         client = self._accounts._stored(login.client)
         allowed = set(user.scopes) & set(client.login_scopes)
         if requested is not None:
             allowed &= set(requested)
         scopes = [scope for scope in login.scopes if scope in allowed]
+
         # The access token expires with its login, but a token's TTL is at least one second.
         remaining = (login.expires - command.audit_context.time) / 1000
         ttl = min(self._kernel.settings.auth.token_ttl, max(1.0, remaining))
+        # The command has been committed, so an error from here on must not claim that nothing has
+        # changed.
         with MultiStepChange("the code or refresh token has been used up"):
             token = await self._driver.issuer.issue(
                 user, scopes, client=login.client, login=login.id, ttl=ttl, issuer=issuer

@@ -67,13 +67,18 @@ class ExternalProvider:
         self._clock = kernel.runtime.clock
         self._on_keys_changed = on_keys_changed
         self._mapper = ClaimMapper(self.settings)
+
         self._keys: tuple[Any, ...] = ()
+        """The provider's public signing keys, as joserfc objects."""
         self._identities: dict[str, Identity] = {}
         """The identities of the verified tokens, oldest first."""
         self._downloaded_at = -inf
+        """When the last successful download finished."""
         self._failure = ""
         """Why the last download failed, or an empty string if it succeeded."""
+
         self._threads = trio.CapacityLimiter(4)
+        """Bounds the abandoned download threads that a hung provider can tie up."""
         self._is_wanted = trio.Event()
         """Set when a token needs a key that isn't cached."""
         self._has_tried = trio.Event()
@@ -142,10 +147,13 @@ class ExternalProvider:
                 f"it exceeds the maximum size of {limits.TOKEN_BYTES} bytes; configure the "
                 "provider to include fewer groups or roles",
             )
+
         joserfc = jose()
         # Providers add header parameters of their own, which RFC 7515 tells verifiers to ignore.
         registry = joserfc.jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
+        # A header may be as large as the whole token, whose size was checked above.
         registry.max_header_length = limits.TOKEN_BYTES
+
         try:
             return joserfc.jwt.decode(token, self._key, registry=registry)
         except UnauthorizedError:  # `_key` has raised it.

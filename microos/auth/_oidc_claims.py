@@ -57,6 +57,7 @@ class ClaimMapper:
         """
         settings = self._settings
         expires = self._validate(header, claims, now)
+
         name = _first(claims, settings.name_claim)
         if not (0 < len(name) <= limits.OIDC_NAME_LENGTH and name.isprintable()):
             raise invalid_token(
@@ -64,7 +65,9 @@ class ClaimMapper:
                 f"its claim {settings.name_claim!r} is missing or is not a usable name; check "
                 "`oidc.name_claim`",
             )
+
         scopes = self._scopes(claims)
+        # Providers disagree on which claim names the OAuth client.
         client = _first(claims, "client_id", "azp", "appid", "cid")
         metadata = {claim: " ".join(values_of(claims, claim)) for claim in settings.metadata_claims}
         return Identity(
@@ -74,7 +77,7 @@ class ClaimMapper:
             expires=expires,
             metadata={claim: value for claim, value in metadata.items() if value},
             token=token,
-            held=scopes,
+            held=scopes,  # There is no local account that could hold further scopes.
         )
 
     def _scopes(self, claims: Mapping[str, Any]) -> frozenset[str]:
@@ -97,6 +100,7 @@ class ClaimMapper:
             registered = msgspec.convert(claims, _RegisteredClaims)
         except DECODE_ERRORS as error:
             raise invalid_token("forged", f"its claims are malformed: {error}") from error
+
         if registered.iss != settings.issuer:
             raise invalid_token("foreign", f"its issuer {registered.iss!r:.200} is not trusted")
         if settings.audience not in values_of(claims, "aud"):
@@ -105,6 +109,7 @@ class ClaimMapper:
                 f"its audience is {registered.aud!r:.200}, but this cluster requires "
                 f"{settings.audience!r}",
             )
+
         # Written so that NaN and infinity, which Python's JSON parser accepts, fail the checks.
         if not now < registered.exp + LEEWAY < float("inf"):
             raise invalid_token("expired", "it has expired")
@@ -112,8 +117,10 @@ class ClaimMapper:
             raise invalid_token(
                 "premature", "it is not yet valid; check for clock skew between hosts"
             )
+
         if not _is_access_token(header, claims):
             raise invalid_token("forged", "it is not an access token")
+        # `cnf` demands proof that the sender holds a key (RFC 7800), which we can't check.
         if "cnf" in claims:
             raise invalid_token(
                 "misdirected", "it is sender-constrained, but only bearer tokens are supported"

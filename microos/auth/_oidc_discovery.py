@@ -96,9 +96,11 @@ def _discover(issuer: str) -> ProviderKeys:
 def _get_json(url: str, kind: type, deadline: float) -> Any:
     """Download a JSON document and decode it as `kind`, or raise `DiscoveryError`."""
     # HTTPS_PROXY is honored, but a proxy must never see a request that TLS doesn't protect.
+    # `None` selects the proxies from the environment, and an empty mapping selects none.
     proxies = ProxyHandler(None if url.startswith("https:") else {})
     # Some CDNs reject urllib's default user agent.
     headers = {"Accept": "application/json", "User-Agent": "microos"}
+
     try:
         opener = build_opener(proxies, _NoRedirectHandler)
         with opener.open(Request(url, headers=headers), timeout=TIMEOUT) as response:
@@ -112,7 +114,7 @@ def _get_json(url: str, kind: type, deadline: float) -> Any:
                     raise TimeoutError("timed out")
         return msgspec.json.decode(data, type=kind)
     except HTTPError as error:
-        error.close()
+        error.close()  # It doubles as the response, and holds the connection.
         raise DiscoveryError(f"{url}: HTTP status {error.code}") from error
     except Exception as error:  # No response, however malformed, may stop the node.
         raise DiscoveryError(f"{url}: {getattr(error, 'reason', error)!s:.200}") from error

@@ -52,7 +52,9 @@ class ServiceToken:
         self._settings = settings
         self._log = log
         self._issuer = issuer
+
         self._is_valid = trio.Event()
+        """Set while the token is valid. An invalidation replaces it with a new event."""
         self._issued: deque[str] = deque(maxlen=8)
         """The latest tokens and their copies, which requests that are in flight may still carry."""
         self.has_tried = trio.Event()
@@ -133,7 +135,8 @@ class ServiceToken:
         """Replace the token if it has been invalidated, or if its account has gained scopes."""
         own = self._access.own
         if own is None:
-            return
+            return  # There is no token to check. If one is needed, `run` is already trying.
+
         try:
             self._issuer.tokens.verify(own.token)
         except UnconfirmedTokenError:
@@ -143,12 +146,18 @@ class ServiceToken:
             # process during the renewal, so that reads and watches aren't denied in the meantime.
             # So does an untrusted client, whose config would vanish from an anonymous projection,
             # and whose requests are authorized by members anyway.
-            if not (isinstance(error, UnknownKeyError) or self._kernel.local.is_untrusted):
+            is_key_revoked = isinstance(error, UnknownKeyError)
+            keeps_permissions = is_key_revoked or self._kernel.local.is_untrusted
+            if not keeps_permissions:
                 self._access.own = None
+            # A trio event can't be cleared. Keep one that isn't set, because tasks may be waiting
+            # on it.
             if self._is_valid.is_set():
                 self._is_valid = trio.Event()
             self._must_renew.set()
         else:
+            # The token is still valid. Unless `auth.scopes` narrows it, it should carry all of the
+            # account's scopes, including any that were added since it was issued.
             account = self._log.state_machine.accounts.get(own.name)
             has_all_scopes = account is None or own.scopes.issuperset(account.scopes)
             wants_all_scopes = not self._settings.scopes

@@ -52,12 +52,16 @@ class SecretChecker:
         self._warned_at = -inf
 
     def client_address(self, address: str | None) -> str | None:
-        """Return the address that the application gave, or else that of the current web request."""
+        """Return the address that the application gave, or else that of the current web request.
+
+        Return None if there is no web request, or if a proxy hides its client's address.
+        """
         if address is not None:
             return address
         sender = current_sender()
         if sender is None:
             return None
+
         proxies = self._kernel.settings.http.trusted_proxies
         now = self._clock.now()
         if sender.is_unknown_proxy(proxies) and now >= self._warned_at + PROXY_WARNING_INTERVAL:
@@ -69,6 +73,7 @@ class SecretChecker:
                 address=sender.peer,
                 advice="if this is your proxy, add it to the setting http.trusted_proxies",
             )
+
         if sender.hides_client(proxies):
             # Charging the proxy would let one stranger use up the attempts of every customer.
             return None
@@ -110,6 +115,7 @@ class SecretChecker:
         if account is None or not matches:
             self._log_wrong_secret(name, address)
             raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
+        # Remember the browser, so that it has attempts of its own next time.
         if credentials.device:
             self._guesses.record_success(name, device)
         return account
@@ -159,16 +165,23 @@ class SecretChecker:
         address: str | None,
         machine: str,
     ) -> bool:
-        """Return whether a secret is correct. Failures take equally long, whatever the cause."""
-        hash = "" if account is None or account.is_disabled else account.secret
+        """Return whether a secret is correct. Failures take equally long, whatever the cause.
+
+        Args:
+            address: The client to charge for a failure.
+            machine: The untrusted machine that the attempt came through, or an empty string.
+        """
+        # No secret matches an empty hash. Returning early would reveal which accounts exist.
+        stored_hash = "" if account is None or account.is_disabled else account.secret
         # This comes before the limits, so that no stranger can lock out a generated secret.
-        if passwords.matches_generated(secret, hash):
+        if passwords.matches_generated(secret, stored_hash):
             return True
+
         self._check_limits(name, address, machine)
         async with self._hashes:
             # Concurrent guesses all pass the first check before any of them has failed.
             self._check_limits(name, address, machine)
-            matches = await self._run_in_thread(passwords.verify_secret, secret, hash)
+            matches = await self._run_in_thread(passwords.verify_secret, secret, stored_hash)
             if matches:
                 self._guesses.record_success(name, address)
             else:

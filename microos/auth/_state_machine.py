@@ -153,28 +153,34 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         return {id: key for id, key in self.keys.items() if self.is_trusted(key)}
 
     def load(self, state: _AuthState) -> None:
+        """Replace the whole state with a snapshot or a projection. This defines the attributes."""
         self.revision = state.revision
         """The Raft log position of the last command."""
         self.invalidated = state.invalidated
         """The position of the last command that changed the accounts, keys or revocations."""
+
         self.mode = state.mode
         self.accounts = {account.name: account for account in state.accounts}
         self.keys = {key.id: key for key in state.keys}
         """The signing keys, oldest first. The last one is current."""
         self.rules = {rule.number: rule for rule in state.rules}
         self._last_rule = state.last_rule
+        """The number of the last rule that was added. Numbers aren't reused."""
+
         self.codes = {code.digest: code for code in state.codes}
         """Authorization codes by digest, oldest first."""
         self.logins = {login.id: login for login in state.logins}
         """Logins by ID, least recently used first."""
         self.revoked = dict(state.revoked)
         """Maps revoked token and login IDs to the log time at which they expire, oldest first."""
+
         self.audit = AuditTrail(limits.ACCOUNT_CHANGES, state.audit)
         self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)
         self.rejections = {
             action: AuditTrail(limits.REJECTION_RECORDS, state.rejections.get(action))
             for action in get_args(RejectionAction)
         }
+        """One audit trail per kind of rejection, so that no kind can evict the others."""
 
     def execute(
         self, command: AuthCommand, session: SessionId, stamp: CommandStamp, events: list[object]
@@ -189,6 +195,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         return result
 
     def _apply(self, command: AuthCommand, now: int) -> AuthResult:
+        """Dispatch a command. `now` is its log time, in microseconds."""
         match command:
             case CreateAccount():
                 return self._create_account(command)
@@ -202,7 +209,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 return self._add_rule(command)
             case RemoveRule():
                 return self._remove_rule(command)
-            case SetPolicyMode(_, mode):
+            case SetPolicyMode(mode=mode):
                 self.mode = mode
                 self._log(command, "set policy mode", mode)
                 return AuthCommandApplied()
@@ -212,7 +219,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 return self._exchange(command, now)
             case RefreshLogin():
                 return self._refresh(command, now)
-            case RevokeAccess(_, id, account):
+            case RevokeAccess(id=id, account=account):
                 self._revoke(id, account, now)
                 self._log(command, "revoke token", account)
                 return AuthCommandApplied()
@@ -275,13 +282,16 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         return account
 
     def _add_key(self, command: AddSigningKey, now: int) -> AuthResult:
+        """Make a new signing key the current one, and schedule the expiry of its predecessor."""
         if command.invalidates:
             self.keys.clear()
         current_id = next(reversed(self.keys), "")
         # If several nodes rotate the key at the same time, only the first one's key is added.
-        if current_id not in ("", command.after) or command.key.id in self.keys:
+        has_lost_race = current_id != "" and current_id != command.after
+        if has_lost_race or command.key.id in self.keys:
             return AuthCommandApplied()
 
+        # Nobody accepts the tokens of these keys any more, so remove them to make room.
         for id in command.untrusted:
             self.keys.pop(id, None)
         if len(self.keys) >= limits.SIGNING_KEYS_MAX:
@@ -290,6 +300,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 "oldest key expires within an hour",
                 reason="count",
             )
+
         if current_id in self.keys:
             # Keep the replaced key until the last token that it signed has expired.
             self.keys[current_id] = msgspec.structs.replace(
@@ -361,6 +372,8 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         if command.audit_context.time >= code.issued + CODE_TTL * 1000:
             del self.codes[command.digest]
             raise _invalid_grant("the authorization code has expired")
+
+        # A code that has already started a login must have leaked.
         if code.login:
             if code.login in self.logins:
                 self._log(command, "end login", code.account, "authorization code reuse detected")
@@ -369,6 +382,8 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 "the authorization code has already been used, so the login session has been "
                 "revoked"
             )
+
+        # Discard the code after a mismatch, so that a thief gets only one guess at the verifier.
         if (code.redirect, code.challenge) != (command.redirect, command.challenge):
             del self.codes[command.digest]
             raise _invalid_grant(
@@ -377,13 +392,17 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         return code
 
     def _exchange(self, command: ExchangeCode, now: int) -> AuthResult:
+        """Redeem an authorization code, and start a login with its first refresh token."""
         code = self._redeemable_code(command, now)
         # Login IDs are random, so a collision is unlikely.
         if command.login in self.logins or command.login in self.revoked:
             raise _invalid_grant("the login session ID is already in use")
+
         # Keep the used code, so that its reuse can be detected.
         self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
         self._require_active(code.account, code.client)
+
+        # Evict a login rather than reject this one, so that a full table locks nobody out.
         if len(self.logins) >= limits.LOGINS_MAX:
             del self.logins[self._login_to_evict()]
         login = StoredLogin(
@@ -392,8 +411,8 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             account=code.account,
             scopes=code.scopes,
             refresh=command.refresh,
-            ends=now + LOGIN_TTL * SECOND,
-            expires=command.expires,
+            ends=now + LOGIN_TTL * SECOND,  # In log time. Each refresh extends it.
+            expires=command.expires,  # In Unix time. Nothing extends it.
             refreshed=command.audit_context.time,
         )
         self.logins[login.id] = login
@@ -409,11 +428,13 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         return next(id for id, login in self.logins.items() if login.account == account)
 
     def _refresh(self, command: RefreshLogin, now: int) -> AuthResult:
+        """Rotate a login's refresh token, or revoke the login if an old token is presented."""
         login = self.logins.get(command.login)
         if login is None or login.client != command.client:
             raise _invalid_grant(
                 "the refresh token is invalid, has expired, or was issued to another client"
             )
+
         # Log time stands still while the cluster is down, so these checks use the wall clock.
         if command.audit_context.time >= login.expires:
             del self.logins[login.id]
@@ -421,6 +442,9 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         if command.audit_context.time >= login.refreshed + LOGIN_TTL * 1000:
             del self.logins[login.id]
             raise _invalid_grant("the refresh token has expired")
+
+        # `refresh` and `previous` are the digests of the current token and of the one before it.
+        # Any other token of this login has been used up, so it must have leaked.
         is_retry = command.refresh == login.previous and now < login.previous_ends
         if command.refresh != login.refresh and not is_retry:
             self._revoke(login.id, login.account, now)
@@ -562,6 +586,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             keys=tuple(replace(key, encrypted_key=b"") for key in self.trusted_keys().values()),
             rules=tuple(self.rules.values()),
         )
+
         if not access.has_scope("audit", ADMIN_READ):
             return state
         return replace(

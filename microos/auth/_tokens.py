@@ -191,15 +191,17 @@ class TokenCodec:
         self._issuer = issuer
         self._services = services
         self._wall = wall
+        self._has_accounts = has_accounts
+
         self._signed: dict[str, tuple[str, _TokenClaims]] = {}
         """The key IDs and claims of tokens with a verified signature, oldest first."""
         self._identities: dict[str, Identity] = {}
         """The identities of the verified tokens that are currently valid."""
         self._public: dict[str, Any] = {}
         """The public keys that have been imported to verify signatures, keyed by key ID."""
-        self._has_accounts = has_accounts
         self._confirmed: dict[str, tuple[int, TokenStatus]] = {}
         """Members' responses about tokens, each valid for one `AuthStateMachine.invalidated`."""
+
         self._private_key_id = ""
         self._private_key: Any = None
         """The private key that was last used, so that it isn't derived again for each token."""
@@ -238,7 +240,14 @@ class TokenCodec:
         ttl: float,
         issuer: str = "",
     ) -> str:
-        """Return a new token. Its `iss` claim is `issuer`, which defaults to the cluster's name."""
+        """Return a new token.
+
+        Args:
+            id: The token's unique ID, by which it can be revoked.
+            login: The ID of the login that the token belongs to, if any.
+            audience: The services that accept the token. If empty, the whole cluster does.
+            issuer: The `iss` claim. If empty, the cluster's issuer name is used.
+        """
         now = int(self._wall())
         cluster = self._issuer()
         claims: dict[str, Any] = {
@@ -252,6 +261,8 @@ class TokenCodec:
             "jti": id,
             "rev": self._state_machine.revision,
         }
+
+        # Nodes recognize their own tokens by this claim if `iss` is a server URL instead.
         if claims["iss"] != cluster:
             claims["cluster"] = cluster
         if login:
@@ -283,9 +294,11 @@ class TokenCodec:
             }
         else:
             claims = claims_of(identity.token)
+
         claims["exp"] = int(identity.expires)
+        # The new audience makes verifiers that don't understand `cnf` reject the copy.
         claims["aud"] = BOUND_AUDIENCE
-        claims["cnf"] = _Confirmation(holder, is_service)
+        claims["cnf"] = _Confirmation(node=holder, service=is_service)
         return self._sign(claims, key, keyring)
 
     def _sign(self, claims: dict[str, Any], key: SigningKey, keyring: Keyring) -> str:
@@ -331,13 +344,16 @@ class TokenCodec:
 
     def inspect(self, token: str) -> Identity:
         """Like `verify`, but accept a token for any audience."""
+        # Only the signature check is cached, because the outcome of the others can change.
         signed = self._signed.get(token)
         if signed is None:
             signed = self._verify_signature(token)
             self._remember_signature(token, signed)
         key_id, claims = signed
+
         issuer = self._issuer()
         key_expiry = _expiry_of(self._signing_key(key_id, token))
+        # A token has a `cluster` claim only if its `iss` is something else, such as a URL.
         origin = claims.cluster or claims.iss
         if origin != issuer:
             raise _foreign_token(origin)
@@ -352,11 +368,15 @@ class TokenCodec:
                 "premature", "it is not yet valid; check for clock skew between hosts"
             )
 
+        # In an `Identity`, an empty audience means that any service accepts the token.
         audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
         if issuer in audience:
             audience = frozenset()  # It is valid for the whole cluster.
         if claims.cnf.node:
             audience = frozenset()  # Its holder restricts it instead; see `TokenRecipient`.
+
+        # Either method raises if the token has been revoked, and otherwise returns all of the
+        # scopes that its account holds.
         held = self._held_scopes(claims) if self._has_accounts else self._confirmed_scopes(token)
         return Identity(
             claims.sub,
@@ -387,6 +407,7 @@ class TokenCodec:
             raise invalid_token(
                 "forged", f"it exceeds the maximum size of {limits.TOKEN_BYTES} bytes"
             )
+
         joserfc = jose()
         try:
             decoded = joserfc.jwt.decode(
@@ -397,6 +418,7 @@ class TokenCodec:
         except (joserfc.errors.JoseError, ValueError, TypeError, RecursionError) as error:
             reason = "it was not signed by this cluster, or has been tampered with"
             raise self._unverifiable(token, reason, UnauthorizedError) from error
+
         if decoded.header.get("typ") != TYPE:
             raise invalid_token("forged", "it is not an access token")
         try:

@@ -198,6 +198,7 @@ class Config(Handle):
         require_seconds("timeout", timeout)
         deadline = self._clock.now() + timeout
         await self._kernel.log.barrier(timeout=timeout)
+
         # An untrusted client whose token has expired keeps its old documents, which may be stale.
         while self._state_machine.is_withheld:
             await self._clock.sleep_until(min(deadline, self._clock.now() + RENEWAL_POLL_INTERVAL))
@@ -206,6 +207,7 @@ class Config(Handle):
                     f"cannot read config {path!r} because this client has not been able to renew "
                     "its access token; check the log for `auth.no_token`"
                 )
+            # This fetches the documents if the token has been renewed in the meantime.
             await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         return self.read(path, namespace=namespace, secrets=secrets)
 
@@ -455,14 +457,18 @@ class Config(Handle):
         """
 
         def matches(record: AuditRecord) -> bool:
-            if record.namespace != namespace or name not in ("", record.target):
+            if record.namespace != namespace:
                 return False
-            if author not in ("", record.actor, record.node, f"{record.actor}@{record.node}"):
+            if name != "" and name != record.target:
+                return False
+            author_names = (record.actor, record.node, f"{record.actor}@{record.node}")
+            if author != "" and author not in author_names:
                 return False
             is_in_period = since <= record.time <= until
             return is_in_period and self._cluster.may_read(namespace, record.target)
 
         trail = self._state_machine.audit
+        # The trail is stored oldest first, which is the opposite of our default order.
         records = iter(trail) if reverse else reversed(trail)
         return tuple(islice(filter(matches, records), offset, offset + limit))
 

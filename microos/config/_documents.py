@@ -124,17 +124,23 @@ class ClusterDocuments:
         """
         if not documents:
             return None
+
         value = None
         has_secrets = False
         for document in documents:
             has_secrets = has_secrets or may_contain_secrets(document)
             value = merge(value, msgspec.msgpack.decode(document))
+
+        # `resolve` follows the path too, and decrypts or masks the secrets on the way. An untrusted
+        # client has no keys, so it looks up the plaintexts that a member has sent it.
         if has_secrets:
             plaintexts = self.state_machine.plaintexts if self._kernel.local.is_untrusted else None
             if proposed and plaintexts is not None:
                 plaintexts = {**plaintexts, **proposed}
             reader = secret_reader(secrets, self._kernel.keyring, namespace, plaintexts)
             return resolve(value, path, reader)
+
+        # The path's first segment names the document.
         for field in path.split(".")[1:]:
             value = value.get(field) if isinstance(value, dict) else None
         return value
@@ -185,7 +191,13 @@ class ClusterDocuments:
         secret: bool,
         deadline: float,
     ) -> ConfigCommand:
-        """Validate a write, and return its command for the Raft log."""
+        """Validate a write, and return its command for the Raft log.
+
+        Args:
+            data: The encoded value, or None to delete the value at `path`.
+            secret: Whether to encrypt the value.
+            deadline: When an untrusted client stops waiting for a member to encrypt it.
+        """
         name, *fields = parse_path(path)
         if data is not None:
             self.protect_secrets(path, data, namespace, is_secret=secret)
@@ -197,16 +209,37 @@ class ClusterDocuments:
                 data = await self._encryption.query(request, deadline)
             elif secret:
                 data = self._encrypt(path, namespace, data)
+
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
         require_str("reason", reason)
+
         author = _author(self._node_name)
         hlc = self._hlc.tick(self._clock.wall())
         if data is None:
-            return DeleteDocument(namespace, name, tuple(fields), if_version, author, hlc, reason)
+            return DeleteDocument(
+                namespace,
+                name,
+                tuple(fields),
+                if_version=if_version,
+                author=author,
+                hlc=hlc,
+                reason=reason,
+            )
         if not fields:
-            return PutDocument(namespace, name, data, if_version, author, hlc, reason)
-        return PatchDocument(namespace, name, tuple(fields), data, if_version, author, hlc, reason)
+            return PutDocument(
+                namespace, name, data, if_version=if_version, author=author, hlc=hlc, reason=reason
+            )
+        return PatchDocument(
+            namespace,
+            name,
+            tuple(fields),
+            data,
+            if_version=if_version,
+            author=author,
+            hlc=hlc,
+            reason=reason,
+        )
 
     def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:
         """Return the encoded value that `path` had in a version, or None if it had none.
@@ -245,19 +278,20 @@ class ClusterDocuments:
                 f"the new value of config {path!r} contains '(secret)', the placeholder for a "
                 "masked secret; update the non-secret fields individually"
             )
+
         name, *fields = path.split(".")
         item = self.state_machine.get(namespace, name)
         if item is None or not may_contain_secrets(item.document):
-            return
+            return  # There is no secret to overwrite.
 
-        def stored(path: str) -> Any:
-            return self.plain_at(path, namespace, [item.document], "encrypted")
+        def stored_at(location: str) -> Any:
+            return self.plain_at(location, namespace, [item.document], "encrypted")
 
         parent_path, _, _ = path.rpartition(".")
-        if fields and is_encrypted(stored(parent_path)):
+        if fields and is_encrypted(stored_at(parent_path)):
             is_safe = False  # A secret can only be replaced as a whole.
         else:
-            is_safe = is_secret or preserves_secrets(stored(path), msgspec.msgpack.decode(data))
+            is_safe = is_secret or preserves_secrets(stored_at(path), msgspec.msgpack.decode(data))
         if not is_safe:
             raise RejectedError(
                 f"the new value of config {path!r} would overwrite all or part of a secret with "
@@ -299,13 +333,18 @@ class ClusterDocuments:
         resource = f"config.write/{command.name}"
         if command.name != document_name(command.name):
             raise RejectedError(f"invalid document name {command.name!r}: dots are not allowed")
+
+        # The author is `NODE` or `ACCOUNT@NODE`, and both parts must be the client's own.
         node_name = command.author.rpartition("@")[2]
         access.require_own_name(resource, node_name)
         if command.author not in (node_name, _author(node_name)):
             access.reject(resource, f"it is attributed to another account, {command.author!r}")
+
+        # The command's timestamp becomes the time of its audit record.
         skew = abs(to_unix_time(command.hlc) - self._clock.wall())
         if skew > CLOCK_SKEW_MAX:
             access.reject(resource, f"the client's clock is off by {skew:.0f} s; synchronize it")
+
         if isinstance(command, PutDocument):
             path = command.name
             data = command.document
@@ -313,8 +352,8 @@ class ClusterDocuments:
             path = ".".join((command.name, *command.path))
             data = command.value
         else:
-            return
-        decode_plain(data)
+            return  # A delete stores no value.
+        decode_plain(data)  # This raises if the value is malformed.
         # A client with write-only access can't see the secrets that it would overwrite.
         self.protect_secrets(path, data, command.namespace, is_secret=False)
 
@@ -323,13 +362,15 @@ class ClusterDocuments:
         keyring = self._kernel.keyring
         entropy = self._kernel.runtime.entropy
         assert keyring is not None
+
         for item in self.state_machine.documents():
             if not may_contain_secrets(item.document):
                 continue
             old = msgspec.msgpack.decode(item.document)
             new = reencrypt_secrets(old, keyring, entropy, *item.key)
             if new == old:
-                continue
+                continue  # Each secret is either up to date or impossible to decrypt.
+
             command = PutDocument(
                 item.namespace,
                 item.name,

@@ -51,14 +51,18 @@ class ConfigEdits:
         current = self._state_machine.get(DEFAULT, command.name)
         proposed = self._state_machine.preview(command)
         assert proposed is not None
+
         # Half of the time is left for validating the current document as well.
-        errors, missing = await self._values.check(command.name, proposed, timeout / 2)
+        errors, unresponsive = await self._values.check(command.name, proposed, timeout / 2)
         if not errors:
-            return (), missing
+            return (), unresponsive
+
+        # Find the errors that the document already has. They count only if this write touches their
+        # field.
         document = current.document if current else encode_value(path, {})
         existing, _ = await self._values.check(command.name, document, timeout / 2)
         caused = [error for error in errors if error not in existing or _overlaps(error, path)]
-        return tuple(caused), missing
+        return tuple(caused), unresponsive
 
 
 def _overlaps(error: ConfigErrorDetail, path: str) -> bool:

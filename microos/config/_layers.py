@@ -166,6 +166,7 @@ def encode_documents(source: Any) -> dict[str, bytes]:
         ValueError: If `source` is not a map of valid documents.
     """
     try:
+        # Reduce whatever the source contains, such as dates or numeric keys, to plain data.
         plain = msgspec.to_builtins(source, builtin_types=(bytes,), str_keys=True)
         if not isinstance(plain, dict):
             raise ValueError(f"expected a mapping of config documents, got {type(source).__name__}")
@@ -180,6 +181,7 @@ def encode_documents(source: Any) -> dict[str, bytes]:
         documents = {name: encode_in_order(value) for name, value in plain.items()}
     except (TypeError, OverflowError, RecursionError) as error:
         raise ValueError(f"unsupported value: {error}") from error
+
     for name, data in documents.items():
         if len(data) > limits.DOCUMENT_MAX:
             raise ValueError(

@@ -55,18 +55,24 @@ class ConfigResolver:
         self._access = kernel.access
         self._clock = kernel.runtime.clock
         self._suffixes = ("", *dict.fromkeys(f"@{scope}" for scope in (*services, node_name)))
+        """What to append to a name to find the documents that apply here, lowest layer first."""
         self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
         self._state_machine = self.cluster.state_machine
+
         self._watches = WatchRegistry()
         self._in_projection: dict[StoredDocument, None] = {}
         """On an untrusted client, the documents in the previous projection."""
+        # A change of policy may end a watcher's permission to read its document.
         self._access.on_change(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
+
         self._below: list[LocalSource] = []
         """The layers that the cluster's documents override, in ascending order of precedence."""
         self._above: list[LocalSource] = []
+        """The layers that override the cluster's documents, in the same order."""
         self._overrides: dict[str, bytes] = {}
         """The encoded override values, keyed by path."""
+
         settings = kernel.settings.config
         if settings.files or settings.url:
             self._add_readers(settings)

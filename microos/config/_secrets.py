@@ -121,15 +121,18 @@ def _look_up_secret(plaintexts: Mapping[bytes, bytes], secret: Any, location: Se
 def _decrypt_secret(
     keyring: Keyring | None, namespace: str, secret: Any, location: Sequence[str]
 ) -> Any:
+    """Return a secret's decoded plaintext, or raise a `RejectedError` that names the remedy."""
     path = ".".join(location)
     if keyring is None:
         raise RejectedError(
             f"config {path!r} cannot be decrypted because no cluster secret is configured; "
             "set the MICROOS_SECRET environment variable"
         )
+
     try:
         return msgspec.msgpack.decode(_decrypt(secret, keyring, _context(namespace, location)))
     except DecryptionError as error:
+        # "forged" means that we have the key, but the ciphertext is not authentic for this path.
         if error.reason == "forged":
             raise RejectedError(
                 f"config {path!r} cannot be decrypted because it was copied from another path, "

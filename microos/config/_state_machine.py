@@ -74,23 +74,29 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
     name = "config"
 
     def __init__(self) -> None:
+        # `ClusterDocuments` replaces these two hooks, because they need the node's keys and clock.
         self.check_client_write: Callable[[ConfigCommand], None] = do_nothing
         """Makes the checks on an untrusted client's command that need more than this state."""
         self.decrypt_secrets: Callable[[str, str, bytes], dict[bytes, bytes]] = lambda *_: {}
         """Given a namespace, a name and a document, returns its plaintexts by ciphertext."""
+
         self.is_withheld = False
         """On an untrusted client, whether the documents await the renewal of its token."""
         self.plaintexts: dict[bytes, bytes] = {}
         """On an untrusted client, the plaintexts from the last two projections."""
         self._latest_plaintexts: dict[bytes, bytes] = {}
+        """Those from the last projection alone."""
+
         self._documents: dict[_Key, StoredDocument] = {}
         self._deleted: dict[_Key, StoredDocument] = {}
         """Tombstones of deleted documents, oldest first."""
         self._bytes = 0
         """The total size of all documents, in bytes."""
+
         self._earlier: dict[Revision, StoredDocument] = {}
         """Earlier versions of all documents, in the order in which they were replaced."""
         self._earlier_of: dict[_Key, deque[Revision]] = {}
+        """The revisions in `_earlier` for each document, oldest first."""
         self._earlier_bytes = 0
         self.audit = AuditTrail(limits.AUDIT_RECORDS_MAX)
 
@@ -100,8 +106,8 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         """Apply a command, in time proportional to the size of the document."""
         _validate(command)
         key = (command.namespace, command.name)
-        current = self.get(*key)
-        before = self._latest(key)
+        current = self.get(*key)  # None if the document is missing or deleted.
+        before = self._latest(key)  # In those cases, a placeholder at version 0 or a tombstone.
         _check_version(command, current, before.version)
         document = _document_after(command, current)
         current_document = None if current is None else current.document
@@ -113,7 +119,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         item = StoredDocument(
             namespace=command.namespace,
             name=command.name,
-            document=document or b"",
+            document=document or b"",  # An empty document is a tombstone.
             version=Version(before.version + 1),  # It continues from a tombstone too.
             revision=Revision(pack_position(stamp.epoch, stamp.index)),
             author=command.author,
@@ -178,7 +184,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
     ) -> None:
         """Reject a change that would exceed a limit. Deleting or shrinking is always allowed."""
         if document is None:
-            return
+            return  # The document is being deleted.
         if len(document) > limits.DOCUMENT_MAX:
             raise LimitError(
                 f"config document {name!r} would be {len(document)} bytes, which exceeds the "
@@ -190,8 +196,10 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
                 f"{limits.DOCUMENTS_MAX} documents has been reached; delete unused documents first",
                 reason="count",
             )
-        grown = len(document) - (0 if current is None else len(current.document))
-        if grown > 0 and self._bytes + grown > limits.DOCUMENTS_BYTES_MAX:
+
+        current_size = 0 if current is None else len(current.document)
+        growth = len(document) - current_size
+        if growth > 0 and self._bytes + growth > limits.DOCUMENTS_BYTES_MAX:
             raise LimitError(
                 f"config document {name!r} cannot be written: the total size of all documents "
                 f"would exceed the limit of {limits.DOCUMENTS_BYTES_MAX} bytes; delete unused "
@@ -250,7 +258,8 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
     def projection(self, access: Authorizer) -> _ConfigState:
         """Return the documents that a client may read, with their history and their secrets."""
         client = actor.get()
-        if client and client.token_error and access.guards_data and access.mode == "enforce":
+        has_invalid_token = client is not None and bool(client.token_error)
+        if has_invalid_token and access.guards_data and access.mode == "enforce":
             # An anonymous projection would make the client's documents appear to have been deleted.
             return _ConfigState(is_withheld=True)
 
@@ -265,6 +274,9 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
                 # Every node needs the contents, but not who changed them or why.
                 documents.append(msgspec.structs.replace(item, author="", reason=""))
         earlier = [item for item in self._earlier.values() if may_see(*item.key)]
+
+        # The client has no keys, so decrypt its secrets here. Check the policy again, because
+        # `documents` includes built-in ones that it has no permission for.
         plaintexts: dict[bytes, bytes] = {}
         for item in (*documents, *earlier):
             if may_see(*item.key):
@@ -298,9 +310,11 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         return sorted(items, key=lambda item: item.revision)
 
     def load(self, state: _ConfigState) -> None:
+        """Replace the state with a snapshot or, on an untrusted client, with a projection."""
         self.is_withheld = state.is_withheld
         if state.is_withheld:
-            return
+            return  # Keep serving the previous documents until the token has been renewed.
+
         # Other threads keep reading meanwhile, so fill the tables before they become visible.
         loaded = ConfigStateMachine()
         loaded.audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
@@ -308,11 +322,14 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             loaded._store(item)
         for item in state.earlier:
             loaded._add_to_history(item)
+
         # A thread that has just fetched a document from the previous projection still needs its
         # secrets.
         previous = self._latest_plaintexts
         self._latest_plaintexts = dict(state.plaintexts)
         self.plaintexts = previous | self._latest_plaintexts
+
+        # The documents become visible last, so that their plaintexts are already in place.
         self._documents = loaded._documents
         self._deleted = loaded._deleted
         self._earlier = loaded._earlier
@@ -359,12 +376,14 @@ def _audit_record(item: StoredDocument) -> AuditRecord:
 
 def _validate(command: ConfigCommand) -> None:
     """Reject a command that is invalid regardless of the state."""
+    # A put replaces the whole document, whereas a patch must name a field in it.
     path = () if isinstance(command, PutDocument) else command.path
     lacks_field = isinstance(command, PatchDocument) and not path
     if not command.name or not all(path) or lacks_field:
         raise RejectedError(
             "config: path must start with a document name and must not contain empty segments"
         )
+
     if len(".".join((command.name, *path))) > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
             f"config: path exceeds the maximum length of {limits.CONFIG_PATH_LENGTH} characters"
@@ -413,20 +432,24 @@ def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any
     root = None if current is None else _decode_value(current.document)
     if root is None:  # The document is missing, or is null.
         root = {}
+
+    # Walk down the path, creating any missing maps. A tagged value, such as a datetime, is stored
+    # as a map but has no fields to set.
     parent = root
     for depth, field in enumerate(path[1:], 1):
         if not isinstance(parent, dict) or is_tag(parent):
-            upper = ".".join(path[:depth])
+            parent_path = ".".join(path[:depth])
             raise RejectedError(
-                f"config {upper!r} is {_describe_type(parent)}, so {'.'.join(path)!r} cannot be "
-                f"set; set {upper!r} to a map first"
+                f"config {parent_path!r} is {_describe_type(parent)}, so {'.'.join(path)!r} "
+                f"cannot be set; set {parent_path!r} to a map first"
             )
-        mark_as_set(parent, field)
+        mark_as_set(parent, field)  # It no longer counts as a default of its model.
         if depth == len(path) - 1:
             parent[field] = value
         elif parent.get(field) is None:
             parent[field] = {}
         parent = parent[field]
+
     # The value was valid by itself, but may be nested too deeply at this path.
     return _canonical(encode_in_order(root))
 

@@ -173,8 +173,11 @@ class ConfigValue(Handle, Generic[T]):
         try:
             value = self._typed(plain)
         except RejectedError as error:
+            # A deleted value must not live on, and there may be no earlier value to fall back to.
             if plain is None or not self._valid:
                 raise
+
+            # Every read ends up here until the value is fixed, so log each problem only once.
             reason = str(error.__cause__)
             is_new = reason != self._last_error
             self._last_error = reason
@@ -187,6 +190,8 @@ class ConfigValue(Handle, Generic[T]):
                     reason=reason,
                 )
             return self._typed(msgspec.msgpack.decode(self._valid))
+
+        # Keep the value encoded, so that the caller can't mutate the fallback.
         self._valid = encode_in_order(plain)
         self._last_error = ""
         return value

@@ -33,8 +33,10 @@ def parse_address(url: str, default_port: int, tls_scheme: str) -> ServerAddress
         ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
     """
     parts = urlsplit(url)
+    # `urlsplit` understands only a single host, so we take the authority apart ourselves.
     user_info, at_sign, hosts = parts.netloc.rpartition("@")
     servers = _parse_servers(hosts, default_port)
+
     plain_scheme = tls_scheme.partition("+")[0]
     has_known_scheme = parts.scheme in (tls_scheme, plain_scheme)
     if not has_known_scheme or parts.query or parts.fragment or servers is None:
@@ -43,6 +45,7 @@ def parse_address(url: str, default_port: int, tls_scheme: str) -> ServerAddress
             f"NAME, or {tls_scheme}://… for TLS; percent-encode any special characters in the "
             "password"
         )
+
     credentials = None
     if at_sign:
         user, _, password = user_info.partition(":")

@@ -322,8 +322,10 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
 
     scheme, separator, _ = url.partition("://")
     name = scheme.partition("+")[0] if separator else ""
+
     backend_class: Any
     if name in BUILTIN_BACKENDS:
+        # Import a backend only on demand, because its driver is an optional dependency.
         module, _, class_name = BUILTIN_BACKENDS[name].partition(":")
         backend_class = getattr(import_module(module), class_name)
     else:
@@ -336,5 +338,6 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
                 f"{supported}); expected a URL such as sqlite:///shop.db"
             )
         backend_class = plugins[name].load()
+
     backend: DatabaseBackend = backend_class(url, threads)
     return backend

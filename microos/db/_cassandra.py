@@ -306,13 +306,14 @@ class CassandraBackend:
             for row, value in self._rows(table, RowQuery(query.now, conditions, query.order)):
                 sort_value = value if query.order else ""
                 if sort_value is None:
-                    continue
+                    continue  # A sorted search omits the rows whose sort field is null.
                 key = (sort_value, row.id)
                 if cursor is None or follows(key, cursor):
                     yield key, row
 
-        first_page = heapq.nlargest if query.reverse else heapq.nsmallest
-        return [row for _, row in first_page(query.limit, keyed_rows(), key=operator.itemgetter(0))]
+        # Cassandra can't sort across partitions, so we do, keeping only the first `limit` rows.
+        take_page = heapq.nlargest if query.reverse else heapq.nsmallest
+        return [row for _, row in take_page(query.limit, keyed_rows(), key=operator.itemgetter(0))]
 
     def count(self, table: str, query: RowQuery) -> int:
         """See `DatabaseBackend`."""
@@ -336,6 +337,7 @@ class CassandraBackend:
         clauses, client_side = _split_conditions(query)
         # Each result consists of the token, the `StoredRow`, the fields that the client-side
         # conditions need, and the sort field.
+        # Without a sort field, `_id` fills its place, so that all results have the same shape.
         fields = [*(condition.field for condition in client_side), query.order or "_id"]
         select = f'SELECT token("_id"), {_quoted((*COLUMNS, *fields))} FROM {self._path(table)}'
         # If Cassandra evaluates all of the conditions, `limit` rows are enough to fill the page.
@@ -351,6 +353,8 @@ class CassandraBackend:
                 # Wrap the result set in an iterator, because it restarts on every call to `iter`.
                 results.append(chain(self._execute(statement, values, fetch_size)))
 
+            # Each clause's rows arrive in token order. Merging them preserves it, which is what
+            # allows the next page to resume after a row.
             in_token_order = heapq.merge(*results, key=operator.itemgetter(0))
             for scanned, (_token, *columns, sort_value) in enumerate(in_token_order):
                 if scanned == SCAN_ROWS_MAX:
@@ -400,6 +404,8 @@ class CassandraBackend:
         while True:
             try:
                 with self._connected() as client:
+                    # A statement without parameters, such as a schema change, isn't worth
+                    # preparing.
                     if not values:
                         return client.session.execute(statement)
                     bound = client.prepare(statement).bind(values)
@@ -414,18 +420,24 @@ class CassandraBackend:
                 # yet.
                 may_reconnect = False
             except driver.ReadFailure as error:
+                # An index is briefly unavailable after its creation or a server restart.
                 if "INDEX_NOT_AVAILABLE" not in str(error) or time.monotonic() > deadline:
                     raise
                 time.sleep(0.05)
 
     @contextmanager
     def _connected(self) -> Iterator[_CassandraSession]:
-        """Borrow the current session, connecting first if necessary."""
+        """Borrow the current session, connecting first if necessary.
+
+        Other threads may still be using a session when it is discarded, so its last user shuts it
+        down.
+        """
         with self._connecting:
             if self._client is None:
                 self._client = self._connect()
             client = self._client
             client.users += 1
+
         try:
             yield client
         except NoHostAvailable:
@@ -443,8 +455,10 @@ class CassandraBackend:
             self._close_if_unused(client)
 
     def _connect(self) -> _CassandraSession:
+        """Open a new session. This blocks until a server has responded."""
         profile = ExecutionProfile(
             load_balancing_policy=TokenAwarePolicy(DCAwareRoundRobinPolicy()),
+            # A quorum read overlaps with the quorum of every acknowledged write.
             consistency_level=driver.ConsistencyLevel.QUORUM,
             row_factory=tuple_factory,
         )
@@ -457,10 +471,11 @@ class CassandraBackend:
             protocol_version=5,
             schema_event_refresh_window=0,  # `write` needs an up-to-date list of columns.
         )
+
         try:
             return _CassandraSession(cluster.connect())
         except BaseException:
-            cluster.shutdown()
+            cluster.shutdown()  # Don't leak the driver's threads.
             raise
 
     def close(self) -> None:
@@ -500,22 +515,24 @@ def _split_conditions(query: RowQuery) -> tuple[list[_WhereClause], list[FieldCo
     terms = ['"_expires" > ?']
     values = [query.now]
     client_side: list[FieldCondition] = []
-    alternatives: FieldCondition | None = None
+    first_in: FieldCondition | None = None
     for condition in query.conditions:
-        if condition.operator == "in" and alternatives is None:
-            alternatives = condition
+        if condition.operator == "in" and first_in is None:
+            first_in = condition
         elif _is_supported_by_index(condition):
             terms.append(f'"{condition.field}" {OPERATORS[condition.operator]} ?')
             values.append(index_value(condition.value))
         else:
             client_side.append(condition)
+
     text = " AND ".join(terms)
-    if alternatives is None:
+    if first_in is None:
         return [_WhereClause(text, values)], client_side
 
-    text += f' AND "{alternatives.field}" = ?'
+    # The index can't evaluate `in`, so it becomes one equality query for each value.
+    text += f' AND "{first_in.field}" = ?'
     # A repeated value would select its rows twice.
-    distinct = dict.fromkeys(map(index_value, alternatives.value))
+    distinct = dict.fromkeys(map(index_value, first_in.value))
     return [_WhereClause(text, [*values, value]) for value in distinct], client_side
 
 

@@ -48,13 +48,17 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         closing(open_backend(url_text(source), threads=1)) as old,
         closing(open_backend(url_text(target), threads=1)) as new,
     ):
+        # SQL backends normally treat a read-only server as down.
         if hasattr(old, "needs_primary"):
             old.needs_primary = False  # The source may have been made read-only for the copy.
+
         counts = {}
         for name, kinds in _tables_to_copy(old, new).items():
             new.prepare(name, kinds)
             counts[name] = _copy_rows(old, new, name, IndexedFields(name, kinds))
+
         # Assign the ID last, so that the cluster rejects an incomplete copy.
+        # `identify` returns the existing ID, and stores the proposed one only if there is none.
         id = old.identify(os.urandom(16).hex())
         if new.identify(id) != id:
             raise ConflictError(

@@ -154,14 +154,24 @@ class Database:
             table.kind(order)  # This raises if the field isn't indexed.
         conditions = table.conditions(search.where)
         if conditions is None:
-            return SearchResponse((), "")
+            return SearchResponse(rows=(), next="")  # The conditions can never match.
+
         after = _decode_cursor(search.after, order) if search.after else None
         # Ask for one extra row, which reveals whether there is another page.
-        query = RowQuery(self.now(), conditions, order, search.reverse, after, search.limit + 1)
+        query = RowQuery(
+            self.now(),
+            conditions,
+            order=order,
+            reverse=search.reverse,
+            after=after,
+            limit=search.limit + 1,
+        )
         matches = self.backend.search(schema.name, query)
         page = _within_page_size(matches[: search.limit])
         if len(page) == len(matches):
             return SearchResponse(page, next="")
+
+        # Rows remain, so return a cursor that resumes after the last one on this page.
         last = page[-1]
         sort_value = table.values(last.data)[order] if order else None
         return SearchResponse(page, next=_encode_cursor(order, sort_value, last.id))
@@ -205,9 +215,11 @@ class Database:
         """
         request = WriteRequest(schema, id, data, mode, version, ttl, events)
         values = self._indexed_values(request)
+
         # In `create` mode the record is unlikely to exist, so skip the initial read.
         stored = None if mode == "create" else self.backend.read(schema.name, id)
         for _ in range(ATTEMPTS):
+            # This raises if the condition doesn't hold. The record's own row is the first write.
             writes = self._plan(request, values, stored)
             if self._commit(partial(self.backend.write, writes)):
                 return writes[0].row.version
@@ -347,9 +359,10 @@ class Database:
         version = max(now, stored_version + 1)
         created = version if current is None else current.created
         expires = NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER))
+
         row = StoredRow(id, version, created, expires, data)
         return [
-            RowWrite(schema.name, row, values, stored_version),
+            RowWrite(schema.name, row, values, version=stored_version),
             *outbox.writes(schema.name, row, events),
         ]
 
@@ -405,7 +418,8 @@ class Database:
         """
         where = f"table {schema.name!r}, record {id!r}"
         if current is None:
-            if mode == "update" or version:
+            must_exist = mode == "update" or version not in (None, 0)
+            if must_exist:
                 raise ConflictError(f"{where}: record not found", reason="absent")
         elif mode == "create":
             raise ConflictError(
@@ -413,7 +427,7 @@ class Database:
                 reason="exists",
                 version=current.version,
             )
-        elif version not in (None, current.version):
+        elif version is not None and version != current.version:
             raise ConflictError(
                 f"{where}: the record has changed (expected version {version}, got "
                 f"{current.version}); reload the record and retry",
@@ -465,6 +479,7 @@ class Database:
                 )
             return IndexedFields(schema.name, stored)
 
+        # Fields are only ever added. Other versions of the application may use the rest.
         added: dict[str, FieldKind] = {}
         for name, kind in schema.fields.items():
             if name not in stored:
@@ -474,6 +489,7 @@ class Database:
                     f"table {schema.name!r}: the field {name!r} is stored as {stored[name]}, but "
                     f"the application declares it as {kind}; rename the field"
                 )
+
         if not exists:
             _check_case("table", [schema.name], tables)
         _check_case(f"table {schema.name!r}: the field", added, stored)
@@ -482,6 +498,7 @@ class Database:
                 f"table {schema.name!r}: at most {limits.DB_FIELDS} fields can be indexed; move "
                 "some fields into a nested object"
             )
+
         if added or not exists:
             self.backend.prepare(schema.name, added)
         return IndexedFields(schema.name, {**stored, **added})

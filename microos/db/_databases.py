@@ -128,8 +128,11 @@ class Databases(Handle):
         self._name = name
         self._offer = offer
         self._leader_tasks = leader_tasks
+
         self._served: set[str] = set()
+        """The names of the databases that this node serves, or is about to."""
         self._outboxes: dict[str, Outbox] = {}
+        """The outboxes whose relay has been started, by `ApplicationOutbox.name`."""
 
     @overload
     def table(self, name: str, type: type[T], *, database: str) -> Table[T]: ...
@@ -170,6 +173,9 @@ class Databases(Handle):
         # `call_on` takes its arguments by position. The last three are `key`, `only` and `streams`.
         call = (self._routing.call_on, endpoint, arguments, timeout, None, None, None)
         needs_loop = self._routing.has_middleware
+
+        # The loop waits briefly for an unknown database to be announced. Any other outcome ends it,
+        # and the outer handlers reword the errors.
         try:
             with identity:
                 while True:
@@ -238,7 +244,7 @@ class Databases(Handle):
         require_str("name", name)
         url = url_text(url)
         require_count("threads", threads)
-        if not threads:
+        if threads == 0:
             raise ValueError(f"database {name!r}: threads must be at least 1, got 0")
         _check_name(name)
         if name in self._served:
@@ -246,6 +252,7 @@ class Databases(Handle):
                 f"this node already serves the database {name!r}; use a different name"
             )
         self._kernel.members.require_allowed(f"db.{name}")
+
         # Reserve the name before the first checkpoint, so that a concurrent call is rejected.
         self._served.add(name)
         served = ServedDatabase(
@@ -258,9 +265,11 @@ class Databases(Handle):
             threads=threads,
         )
         service = build_database_service(served, self._writer)
+
         try:
             await served.start()
         except (MicroosError, ValueError, ImportError):
+            # The attempt to connect has ended, so we can close the connections right here.
             self._served.remove(name)
             await served.close()
             raise
@@ -269,6 +278,8 @@ class Databases(Handle):
             # A thread may still be connecting, and a cancelled caller shouldn't wait for it.
             self._kernel.tasks.spawn(served.discard)
             raise
+
+        # Announce the database last, so that no request arrives before its endpoints exist.
         self._kernel.shutdown.on_leave(served.close)
         self._kernel.telemetry.add_queues(served.queues)
         self._offer(service)
@@ -301,14 +312,19 @@ class Databases(Handle):
         store = await kernel.runtime.work(
             partial(module.ApplicationOutbox, kernel, sqlalchemy_engine, table)
         )
+
+        # The relay is elected with a lock, under this node's own identity. Check now that the node
+        # may take it, so that the caller learns of a denial.
         task = store.leader_task(self._writer)
         with acting_as(None):
             kernel.access.require("lock.write", task.election)
         try:
             await store.verify()
         except BaseException:
+            # Close in the background, because a cancelled caller can't wait for a running query.
             kernel.tasks.spawn(store.close)
             raise
+
         if store.name in self._outboxes:  # An earlier call has already started this table's relay.
             kernel.tasks.spawn(store.close)
         else:

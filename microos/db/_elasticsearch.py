@@ -26,15 +26,21 @@ class ElasticsearchBackend(SearchEngineBackend):
     """A database in Elasticsearch."""
 
     def _new_client(self, address: ServerAddress, connections: int) -> Any:
-        # The client logs every request and every failure, and the node reports outages itself.
+        """Create a client. Version 8 of the library renamed its logger and most of its options."""
         is_legacy = elasticsearch.VERSION < (8,)
+
+        # The client logs every request and every failure, and the node reports outages itself.
+        # Silence it, unless the application has chosen a level.
         logger = logging.getLogger("elasticsearch" if is_legacy else "elastic_transport")
         if logger.level == logging.NOTSET:
             logger.setLevel(logging.ERROR)
+
         scheme = "https" if address.is_encrypted else "http"
         hosts: Any = [
             {"scheme": scheme, "host": host, "port": port} for host, port in address.servers
         ]
+
+        # The client must not repeat a write whose outcome is unknown.
         options: dict[str, Any] = {"max_retries": 0}
         if address.is_encrypted:
             # By default, the client trusts only certifi's authorities and ignores SSL_CERT_FILE.

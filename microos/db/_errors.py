@@ -36,11 +36,14 @@ def translate(
     for secret in filter(None, secrets):
         problem = problem.replace(secret, "(secret)")
 
+    # Only this wrapper means that a record may have changed, so it overrides `kind`.
     if isinstance(error, UncertainWriteError):
         return connection_error(where, problem, may_have_written=True)
     if kind is None:
+        # The backend doesn't know this exception, so its type is part of the explanation.
         return connection_error(where, f"{type(error).__name__}: {problem}")
     if kind is UnauthorizedError:
+        # The URL is at fault, which a check reports as permanent so that startup fails.
         text = (
             f"{where}: {problem}; check the user, the password, the database name and the TLS "
             f"options in {argument}"

@@ -73,11 +73,13 @@ class IndexedFields:
         if not self.kinds:
             return {}
         try:
+            # The codec decodes only the indexed fields, in the order of `kinds`.
             decoded = msgspec.structs.astuple(self._codec.decode(data.encode(), "json"))
         except InvalidValueError as error:
             raise RejectedError(
                 f"{self._where}: the record doesn't match the table's schema: {error}"
             ) from error
+
         values: dict[str, FieldValue] = {}
         for field, value in zip(self.kinds, decoded, strict=True):
             if value is None:
@@ -88,6 +90,7 @@ class IndexedFields:
                 continue  # No condition can match NaN.
             value = self._normalize(field, value)
             if isinstance(value, str):
+                # Only a prefix is indexed. The record itself keeps the whole string.
                 value = value[: limits.DB_STRING_LENGTH]
             values[field] = value
         return values
@@ -117,12 +120,13 @@ class IndexedFields:
             field, operator = self._split_name(name)
             kind = self.kind(field)
             if operator == "eq" and value is None:
+                # This is a test for null, which has no type to check.
                 conditions.append(FieldCondition(field, "eq", None))
             elif operator in ("eq", *COMPARISONS):
                 conditions.append(FieldCondition(field, operator, self._search_value(field, value)))
             elif operator == "in" and isinstance(value, list):
                 if not value:
-                    return None
+                    return None  # Nothing is in an empty list.
                 conditions.append(self._one_of(field, value))
             elif operator == "prefix" and kind == "text":
                 conditions += self._prefix_range(field, value)

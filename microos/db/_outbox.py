@@ -79,6 +79,8 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
     retry_at = clock.now()
     report_at = clock.now() + REPORT_INTERVAL
     while True:
+        # Give the rejected topics another chance now and then. Raising is how a rejection gets
+        # logged, but it restarts the relay, so do that only once it has run for `REPORT_INTERVAL`.
         if clock.now() >= retry_at:
             if rejected and clock.now() > report_at:
                 raise next(iter(rejected.values()))
@@ -89,9 +91,12 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
         if not rows:
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
             continue
+
         try:
             await _publish(writer, rows)
         except (RejectedError, RemoteProtocolError, UncertainError):
+            # A single row may be to blame. Publishing the others again is harmless, because they
+            # keep their IDs.
             await _relay_one_by_one(store, writer, rows, rejected)
             continue
         # Delete the rows only now, so that a crash repeats their events rather than losing them.

@@ -73,19 +73,24 @@ class ApplicationOutbox:
             )
         if not isinstance(table, sa.Table):
             raise TypeError(f"table must come from outbox_table, got {type(table).__name__}")
+
         self._kernel = kernel
         self._is_restarted_member = kernel.local.recovered_log is not None
         self._clock = kernel.runtime.clock
         self._table = table
-        # One connection for the relay, and one for the engine monitor.
-        self._connections = SQLConnections(url, 2, enables_wal=False)
+
+        # One connection for the relay, and one for the engine monitor. The database belongs to the
+        # application, so we don't change its journal mode.
+        self._connections = SQLConnections(url, size=2, enables_wal=False)
         if self._connections.is_in_memory:
             raise ValueError(
                 "the outbox can't use an in-memory SQLite database, because its relay needs a "
                 "connection of its own; use a file, as in sqlite:///shop.db"
             )
+
         self._workers = DatabaseThreadPool(1)
         self.url = self._connections.url.render_as_string()
+        """The URL for display, with its password masked."""
         self.name = f"outbox-{xxh3(self._location().encode()):016x}"
         """Identifies the table in the cluster, so that a service elects one relay for each."""
 

@@ -113,8 +113,11 @@ class ServedDatabase:
         self._node = node
         self._template = url
         self._threads = threads
+
         self._workers = DatabaseThreadPool(threads)
         self._checks = DatabaseThreadPool(1)
+        """A thread for health checks, so that they never queue behind slow requests."""
+
         self._url = ""
         """The URL in use, with its secrets filled in."""
         self._config_values: list[str] = []
@@ -126,6 +129,7 @@ class ServedDatabase:
 
         This is None if the database uses the local clock.
         """
+
         self._id = ""
         """The ID of the database, or an empty string until it has responded."""
         self._unusable: MicroosError | None = UnavailableError("the database has not responded yet")
@@ -134,7 +138,9 @@ class ServedDatabase:
         Once the database has been verified, later outages don't set this attribute.
         """
         self._has_responded = False
+        """Whether the database has ever reported its ID, even one that was then rejected."""
         self._has_used_outbox = False
+        """Whether this node has written an event to the outbox, and has announced that."""
 
     async def use(
         self, function: Callable[[Database], R], *, writes: bool = False, item: object = None
@@ -170,14 +176,17 @@ class ServedDatabase:
         """Like `use`, but with any database and pool. This translates the driver's exceptions."""
         try:
             if not database.backend.blocks:
+                # An in-memory database never waits, so a thread would only add latency.
                 return function(database)
             if item is None or not database.has_batches:
                 return await workers.run(partial(function, database))
+            # The pool calls `batch` instead of `function` if similar requests are waiting.
             batch = database.write_batch if writes else database.read_batch
             return await workers.run(partial(function, database), batch, item)
         except MicroosError:
             raise
         except Exception as error:
+            # The driver's message may quote the password, with or without percent-encoding.
             password = urlsplit(self._url).password or ""
             raise translate(
                 error,
@@ -220,14 +229,15 @@ class ServedDatabase:
             except ConflictError as error:
                 # If the database has been replaced since this node last served it, keep running so
                 # that the operator can run `microos db deregister`.
+                # `_require_replaceable` reports that case with the reason "version".
                 if error.reason == "version":
                     return
                 raise
             except RejectedError:
-                raise
+                raise  # The URL is at fault, so waiting would not help.
             except MicroosError:
                 if not self._must_respond_at_startup():
-                    return
+                    return  # The health check keeps trying.
                 if clock.now() >= deadline:
                     raise
                 await clock.sleep_until(clock.now() + STARTUP_RETRY_DELAY)
@@ -363,7 +373,7 @@ class ServedDatabase:
         """
         cached = self._assignments.current.get(self.name)
         if cached is not None and cached.id == id:
-            return
+            return  # This is the usual case, and needs no quorum.
 
         def assign(current: Assignments) -> Assignments:
             existing = current.get(self.name)
@@ -458,11 +468,14 @@ class _TableGuard:
             item: As for `ServedDatabase.use`.
         """
         self.require("read", operation, schema)
+
         resource = f"{self._served.name}.{schema.name}"
         is_writer = not _is_internal(schema.name) and self._access.may_see("db.write", resource)
-        if is_writer or schema.fields is None:
+        is_untyped = schema.fields is None  # Such a request never changes the schema.
+        if is_writer or is_untyped:
             return await self._served.use(lambda database: run(database, schema), item=item)
 
+        # Drop the declared fields, because `Database` would create any that are missing.
         def run_untyped(database: Database) -> R:
             if not database.has_table(schema.name):
                 return empty
@@ -523,7 +536,7 @@ def build_database_service(served: ServedDatabase, writer: EventWriter) -> Servi
     @service.rpc(idempotent=True, internal=True, public=True)
     async def search(schema: TableDefinition, search: SearchRequest) -> SearchResponse:
         run = partial(Database.search, search=search)
-        return await guard.query("search", schema, run, empty=SearchResponse((), ""))
+        return await guard.query("search", schema, run, empty=SearchResponse(rows=(), next=""))
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def count(schema: TableDefinition, where: dict[str, Any]) -> int:
@@ -555,6 +568,7 @@ def build_database_service(served: ServedDatabase, writer: EventWriter) -> Servi
         if events:
             events = guard.authorize_events(events)
         request = WriteRequest(schema, id, data, mode, if_version, ttl, events)
+        # `item` lets the pool commit this write together with others that are waiting.
         version = await served.use(
             lambda database: database.write(*request), writes=True, item=request
         )

@@ -119,17 +119,22 @@ class Outbox:
             raise TypeError(
                 f"session must be a SQLAlchemy session or connection, got {type(session).__name__}"
             )
+
+        # `topic` is either a handle, possibly behind a proxy for another front end, or a name.
         handle = handle_of(topic)
         if not isinstance(handle, Topic):
             handle = self._events.topic(topic)
         id = self._entropy(16).hex()
 
+        # `_insert` calls this after its flush, which fills in the value's generated columns.
         def make_row() -> dict[str, Any]:
             record = outbox_record(handle, value, key, id, metadata or {}, content_type)
             return {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
 
         if not iscoroutinefunction(session.commit):
             return self._insert(session, make_row)
+
+        # An asynchronous session runs the same code through `run_sync`, which the caller awaits.
         if callable(session):  # An `async_scoped_session` doesn't forward `run_sync`.
             session = session()
         inserted: Awaitable[str] = session.run_sync(self._insert, make_row)
@@ -141,7 +146,9 @@ class Outbox:
         if hasattr(session, "flush"):
             # Take the row locks before the event gets its position. See the module docstring.
             session.flush()
+            # A session may be bound to several databases, so ask for the one with our table.
             connection = session.connection(bind_arguments={"clause": self._statement})
+
         if connection._is_autocommit_isolation():
             raise ValueError(
                 "the outbox needs a transaction, but the connection's isolation level is "
@@ -155,6 +162,7 @@ class Outbox:
                 "where the relay wouldn't find the event; define the table in a MetaData whose "
                 "schema isn't translated"
             )
+
         row = make_row()  # After the flush, a mapped value has its generated columns.
         connection.execute(self._statement, row)
         return str(row["id"])

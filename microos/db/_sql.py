@@ -127,10 +127,12 @@ class SQLBackend(SQLConnections):
     # Tables.
 
     def identify(self, proposed: str) -> str:
+        """Return the database's ID, storing `proposed` if it has none. Health checks call this."""
         if self._file_identity() != self._file:
             # The file was deleted or replaced, and open connections would keep it.
             self.sqlalchemy_engine.dispose()
         self.require_primary()
+
         try:
             row = self.read(ID_TABLE, "id")
         except self.driver.Error as error:
@@ -139,6 +141,7 @@ class SQLBackend(SQLConnections):
             # The query was rejected, so the table presumably doesn't exist yet.
             self.prepare(ID_TABLE, {})
             row = None
+
         if row is None:
             # Another node may win the race, so read the ID back.
             proposal = StoredRow("id", version=1, created=0, expires=NEVER, data=proposed)
@@ -264,17 +267,20 @@ class SQLBackend(SQLConnections):
         return f"_id IN ({', '.join([self._marker] * len(ids))})", ids
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
+        """Apply the writes in one transaction, or return False if a row has the wrong version."""
         # To replace a row, delete and reinsert it, which also clears any columns that other nodes
         # have added. Rows that have values for the same fields share an INSERT statement.
         replaced: dict[str, list[tuple[str, int]]] = {}
         inserted: dict[tuple[str, _Fields], list[dict[str, Any]]] = {}
         # A consistent order avoids deadlocks between batches.
         for write in sorted(writes, key=lambda each: (each.table, each.row.id)):
-            if write.version:
+            if write.version != 0:  # 0 means that the row must not exist yet.
                 replaced.setdefault(write.table, []).append((write.row.id, write.version))
             fields = tuple((name, type(value)) for name, value in write.fields.items())
             values = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True), **write.fields)
             inserted.setdefault((write.table, fields), []).append(values)
+
+        # Each delete matches only the expected version, which makes this a compare-and-set.
         try:
             with self.transaction() as connection:
                 for table, versions in replaced.items():
@@ -415,7 +421,13 @@ def _count_statement(table: str, conditions: _Conditions) -> sa.Executable:
 def _search_statement(
     table: str, conditions: _Conditions, order: str, reverse: bool, cursor_type: type | None
 ) -> sa.Executable:
-    """Return a search. `cursor_type` is that of the cursor's sort value, or None on page one."""
+    """Return a search whose parameters are those of `_where`, `limit`, and the cursor's.
+
+    Args:
+        order: The field to sort by before the ID, or an empty string.
+        cursor_type: The type of the cursor's sort value, or None on the first page. The cursor's
+            parameters are `value` and `id`.
+    """
     rows = _table(table)
     where = _where(rows, conditions)
     sort_keys = [rows.c._id]
@@ -423,6 +435,8 @@ def _search_statement(
         sort_column = _column(order)
         sort_keys = [sort_column, rows.c._id]
         where.append(sort_column.is_not(None))
+
+    # Keyset pagination: resume after the last row of the previous page.
     if cursor_type is not None:
         last_value = _parameter("value", cursor_type)
         last_id = _parameter("id", str)
@@ -435,6 +449,7 @@ def _search_statement(
             where.append(follows(sa.tuple_(*sort_keys), sa.tuple_(last_value, last_id)))
         else:
             where.append(follows(rows.c._id, last_id))
+
     ordering = [key.desc() if reverse else key for key in sort_keys]
     limit = sa.bindparam("limit", type_=sa.Integer)
     return rows.select().where(*where).order_by(*ordering).limit(limit)

@@ -169,6 +169,9 @@ class SQLConnections:
         self.driver: Any = self.sqlalchemy_engine.dialect.loaded_dbapi
         if self.kind == "mysql":
             self._check_mysql_options()
+
+        # The pool calls these hooks to open a connection, after opening it, and before lending it.
+        # A SQLite connection has no server that could have closed it.
         sa.event.listen(self.sqlalchemy_engine, "do_connect", self._open)
         sa.event.listen(self.sqlalchemy_engine, "connect", self._configure)
         if self.kind != "sqlite":
@@ -250,6 +253,7 @@ class SQLConnections:
                 for statement in MYSQL_SESSION:
                     cursor.execute(statement)
             else:
+                # PostgreSQL. One round trip sets both timeouts and fetches the process ID.
                 cursor.execute(
                     f"SELECT set_config('statement_timeout', '{STATEMENT_TIMEOUT}s', false), "
                     f"set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', false), "
@@ -259,7 +263,9 @@ class SQLConnections:
                 # connections don't share prepared statements.
                 *_settings, server_pid = cursor.fetchone()
                 if server_pid == connection.info.backend_pid:
-                    connection.prepare_threshold = sys.maxsize  # Prepare only on request.
+                    # `_connect_arguments` has disabled prepared statements. An unreachable
+                    # threshold allows them, but only where a query asks for one.
+                    connection.prepare_threshold = sys.maxsize
 
     def _require_open(self, connection: Any, *_: object) -> None:
         """Make the pool replace a connection that the server has closed.
@@ -408,7 +414,9 @@ def _connect_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
     query: dict[str, Any] = dict(url.query)
     if kind == "sqlite":
         query = {"timeout": str(BUSY_TIMEOUT), **query}
+        # The pool lends each connection to one thread after another.
         return url.set(query=query), {"check_same_thread": False}
+
     if kind == "postgresql":
         # Translate the options of asyncpg's URLs.
         query.pop("prepared_statement_cache_size", None)
@@ -422,8 +430,10 @@ def _connect_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
             "keepalives_idle": "10",
             "keepalives_interval": "10",
         }
+        # Prepared statements stay off until `_configure` has ruled out a connection pooler.
         return url.set(query=defaults | query), {"prepare_threshold": None}
-    # Bypass SQLAlchemy's translation of the options, which knows only some of PyMySQL's.
+
+    # MySQL: bypass SQLAlchemy's translation of the options, which knows only some of PyMySQL's.
     return url.set(query={}), {
         "connect_timeout": CONNECT_TIMEOUT,
         "read_timeout": SILENCE_TIMEOUT,

@@ -190,8 +190,16 @@ class Table(Handle, Generic[T]):
             RejectedError: If a field isn't indexed, or a value has the wrong type for its field.
             NoMemberError, UnavailableError: As for `read`.
         """
-        search = SearchRequest(self._conditions(where), self._key(order_by), reverse, after, limit)
+        search = SearchRequest(
+            where=self._conditions(where),
+            order_by=self._key(order_by),
+            reverse=reverse,
+            after=after,
+            limit=limit,
+        )
         response = await self._call("search", _search_response, (self._schema, search), timeout)
+
+        # One record of the wrong type must not hide the others, so its error is set aside.
         page = Page[T]()
         unreadable: dict[str, RejectedError] = {}
         for row in response.rows:

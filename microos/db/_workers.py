@@ -93,8 +93,12 @@ class DatabaseThreadPool:
             item: Represents this job in the batch.
         """
         job = _DatabaseJob(function, batch, item)
+        # Only one task can wait on the pipe, which is the faster way to be woken. The others wait
+        # for their `done` events.
         if self._first is None:
             self._first = job
+
+        # Queue the job and reserve a thread in one step, so that no worker exits in between.
         with self._lock:
             needs_thread = self._running < self._threads
             if needs_thread and batch is not None:
@@ -103,6 +107,7 @@ class DatabaseThreadPool:
             self._waiting.append(job)
             if needs_thread:
                 self._running += 1
+
         try:
             if needs_thread:
                 self._start_thread()
@@ -119,6 +124,7 @@ class DatabaseThreadPool:
                 with self._lock, suppress(ValueError):
                     self._waiting.remove(job)
                     self._abandoned += 1
+
         if isinstance(job.result, Exception):
             raise job.result
         result: R = job.result

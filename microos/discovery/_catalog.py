@@ -60,6 +60,7 @@ class ServiceCatalog:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
+
         self.own: dict[str, ServiceRecord] = {}
         """The services that this node announces, by name."""
         self._services_by_member: dict[str, _MemberServices] = {}
@@ -72,6 +73,7 @@ class ServiceCatalog:
         """The record behind each instance in `snapshot`, in the same order."""
         self._recent: dict[str, tuple[int, float]] = {}
         """Caches each service's `count_recent` result, with its expiry time."""
+
         self.watches = WatchRegistry()
         self.history: deque[InstanceChange] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
         """Recent instance changes, oldest first."""
@@ -79,6 +81,8 @@ class ServiceCatalog:
         self._stop_timer: Callable[[], None] = do_nothing
         """Cancels the timer that calls `_rebuild` when the next unreachable member expires."""
         self._followers: list[Callable[[str, tuple[Instance, ...]], None]] = []
+        """The callbacks that were passed to `on_change`."""
+
         kernel.members.on_change(self._rebuild)
         kernel.telemetry.add_queues(self._queues)
 
@@ -117,20 +121,21 @@ class ServiceCatalog:
 
         members = self._kernel.members.all()
         taken = _names_and_addresses_in_use(members)
-        expiries = []
+        expiries = []  # For each instance that counts, the time at which it no longer will.
         for member in members:
             is_replaced = member.name in taken or member.address in taken
-            if member.state <= MemberState.SUSPECT:
+            if member.state <= MemberState.SUSPECT:  # It is alive or suspect.
                 counts_until = inf
             elif member.state is MemberState.DEAD and not is_replaced:
                 # A node declared dead may merely be partitioned, so keep counting it unless a live
                 # node has taken over its name or address.
                 counts_until = member.since + RECENT_DEATH_WINDOW
             else:
-                continue
-            records = self._decode_services(member, {})
+                continue  # It has left, or has been replaced.
+            records = self._decode_services(member, records_in_use={})
             if now < counts_until and any(record.name == service for record in records):
                 expiries.append(counts_until)
+
         # The count holds until the first dead node expires, or until `_rebuild` clears the cache.
         self._recent[service] = len(expiries), min(expiries, default=inf)
         return len(expiries)
@@ -139,6 +144,9 @@ class ServiceCatalog:
         """Rebuild the service catalog, and notify the watchers of any services that changed."""
         members = self._kernel.members.all()
         self._recent.clear()
+
+        # If this node may be the partitioned one, some dead members stay listed for a while.
+        # `retained` maps each of them to the time at which that ends.
         retained = self.self_preservation.update(members, self._clock.now())
         # No change of membership marks the end of a retention, so that needs a timer.
         self._stop_timer()
@@ -147,13 +155,12 @@ class ServiceCatalog:
 
         old_services = self._services_by_member
         old_snapshot = self.snapshot
-        self._update_services(
-            [
-                member
-                for member in members
-                if member.state <= MemberState.SUSPECT or member.node_id in retained
-            ]
-        )
+        listed_members = [
+            member
+            for member in members
+            if member.state <= MemberState.SUSPECT or member.node_id in retained
+        ]
+        self._update_services(listed_members)
         self._replace_snapshot()
         self._report_changes(old_snapshot, old_services, members)
 
@@ -192,6 +199,7 @@ class ServiceCatalog:
                 instances = self.snapshot[name]
             snapshot[name] = instances
             listed[name] = tuple(listing.record for listing in listings)
+
         # Other threads read these without a lock, so they are assigned only when complete, and are
         # never modified afterwards.
         self.snapshot = MappingProxyType(snapshot)

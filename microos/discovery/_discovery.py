@@ -161,6 +161,7 @@ class Discovery(Handle):
         if not is_internal(service):
             self._kernel.members.require_allowed(service)
         _check_endpoint_limits(service, endpoints, schemas or {})
+        # A port of the wrong type is left to `_check_decodable`, which raises `TypeError`.
         if isinstance(port, int) and not 0 <= port <= 65_535:
             raise ValueError(f"service {service!r}: port must be between 0 and 65535, got {port}")
         previous = self._catalog.own.get(service)
@@ -182,6 +183,7 @@ class Discovery(Handle):
             host=host,
         )
         _check_decodable(record)
+
         announced = {**self._catalog.own, service: record}
         if len(announced) > limits.SERVICES_PER_NODE:
             raise LimitError(

@@ -90,14 +90,20 @@ class InstanceChange(msgspec.Struct, frozen=True):
 def changes_between(
     before: Sequence[Instance], after: Sequence[Instance], time: float, *, initial: bool = False
 ) -> Iterator[InstanceChange]:
-    """Yield the changes that turn `before` into `after`."""
+    """Yield the changes that turn `before` into `after`, starting with the removals.
+
+    Both list the instances of one service, so a node ID identifies an instance. `initial` marks
+    the created instances as ones that existed before a subscription started.
+    """
     old = {instance.node: instance for instance in before}
     new = {instance.node: instance for instance in after}
+
     for node_id, instance in old.items():
         if node_id not in new:
             yield InstanceChange(
                 "removed", instance.service, instance.name, time, before=instance, after=None
             )
+
     for node_id, instance in new.items():
         service = instance.service
         previous = old.get(node_id)
@@ -112,4 +118,6 @@ def changes_between(
                 initial=initial,
             )
         elif previous != instance:
-            yield InstanceChange("changed", service, instance.name, time, previous, instance)
+            yield InstanceChange(
+                "changed", service, instance.name, time, before=previous, after=instance
+            )

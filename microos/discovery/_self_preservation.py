@@ -49,8 +49,9 @@ class SelfPreservation:
         """Whether most of the known members are missing."""
 
     def update(self, members: Sequence[GossipMember], now: float) -> Mapping[NodeId, float]:
-        """Return the dead members to retain, mapped to the time at which each one expires."""
+        """Update `is_stale`, and return the dead members to retain, each with its expiry time."""
         known = [member for member in listed_members(members) if not member.is_client]
+        # The longest that a suspicion can last. Deaths within it may have a common cause.
         window = SUSPICION_CEILING_FACTOR * min_timeout(len(known), self._settings)
         deaths = self._unproven_deaths(known, now, window)
         states = Counter(member.state for member in known)
@@ -59,6 +60,7 @@ class SelfPreservation:
         self.is_stale = missing_count > states[MemberState.ALIVE]
 
         if self.is_stale and has_several_missing:
+            # This looks like a partition, so retain the missing members for as long as it lasts.
             self._until = inf
         elif self._until == inf:
             # Contact has just been restored, so give the remaining members time to return as well.

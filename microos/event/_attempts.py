@@ -81,6 +81,7 @@ class Attempt(BatchJob):
             self.error = error
 
     def _incoming_call(self) -> IncomingCall:
+        """Present the event as a call from this node to the handler's endpoint."""
         runner = self._runner
         record = self.record
         arguments, flags = self._arguments()
@@ -91,14 +92,14 @@ class Attempt(BatchJob):
             "attempt": self.number,
         }
         return IncomingCall(
-            runner.declared.name,
-            arguments,
-            runner.node_id,
-            self.deadline,
-            self.number,
-            NO_METADATA,
-            flags,
-            record.span,
+            endpoint=runner.declared.name,
+            body=arguments,
+            caller=runner.node_id,
+            deadline=self.deadline,
+            attempt=self.number,
+            metadata=NO_METADATA,
+            flags=flags,
+            span=record.span,
             is_own=True,
             on_start=self._on_start,
             span_fields=span_fields,
@@ -125,14 +126,17 @@ class Attempt(BatchJob):
             endpoint = self._runner.declared.name
             reason = f"{endpoint} failed to decode the event: {error}"
             raise RejectedError(reason, endpoint=endpoint) from error
+
         arguments: tuple[object, ...] = (value,)
         if subscriber.takes_topic:
             arguments = (value, record.topic)
         elif subscriber.takes_event:
+            # The `Event` is built without its value, which is already the first argument.
             arguments = (value, build_event(record, self.stored.position, None, self.number))
+
         if is_json:
             return msgspec.json.encode(arguments), JSON
-        return encode(arguments), 0
+        return encode(arguments), 0  # Without flags, the body is MessagePack.
 
     def _on_start(self) -> None:
         if not self._leave_queue():
@@ -195,6 +199,7 @@ class AttemptRunner:
         """
         self.node_id = kernel.node_id
         self.now = kernel.runtime.clock.now
+
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._leases = kernel.shutdown.leases
@@ -202,13 +207,15 @@ class AttemptRunner:
         self._outcomes = outcomes
         self._log_failure = log_failure
         self._batches = subscriber.batch_runner(pool, self._on_ended)
+
         self.unsettled: dict[Attempt, None] = {}
         """The attempts without a reported outcome. Their handlers may outlive `run`."""
         self._running: dict[Attempt, None] = {}
         """Those of them that the batch runner hasn't returned yet."""
         self._has_attempts = trio.lowlevel.ParkingLot()
+        """Where `run` waits while there is no deadline to enforce."""
         self._all_returned: trio.Event | None = None
-        """None until `run` has been cancelled."""
+        """None until `run` has been cancelled, and then set once `_running` is empty."""
 
     def start(self, deliveries: Sequence[tuple[EventDelivery, EventRecord]]) -> None:
         """Start one attempt for each delivery, in a single batch."""
@@ -304,12 +311,16 @@ class AttemptRunner:
         error = attempt.error
         if error is not None and not isinstance(error, MicroosError):
             raise error  # The handler's own exceptions have been converted, so this is a bug.
+
+        # Choose the error to report. `_cancel_overdue` has already logged a timeout, and a
+        # withdrawn attempt's error only says that it never started.
         if attempt.has_timed_out:
             error = self._timeout_error()
         elif error is None:
             error = UnavailableError(f"{self.declared.name} was cancelled")
         elif not attempt.is_withdrawn:
             self._log(attempt, error)
+
         # A cancelled handler's thread may still be running, and the retry must not overlap with it.
         await attempt.wait_ended()
         if attempt.was_interrupted:
@@ -318,6 +329,7 @@ class AttemptRunner:
             until = self.now() + self._kernel.settings.shutdown.grace_period
             with self._leases.stopping.cancels():
                 await self._clock.sleep_until(until)
+
         if self._all_returned is not None:
             return  # The membership has ended meanwhile.
         self._settle(attempt)

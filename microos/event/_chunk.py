@@ -112,16 +112,19 @@ class EventChunk:
         """Yield the events at `indexes` that match the filter."""
         # Each topic is examined only once. These two lists are indexed by topic number.
         topic_is_wanted = [event_filter.matches_topic(topic) for topic in self.topics]
-        if not any(topic_is_wanted) or not event_filter.partitions:
+        if not any(topic_is_wanted) or event_filter.partitions == 0:
             return
         skip_until = [
             event_filter.platform_after if topic.startswith(PLATFORM_PREFIX) else 0
             for topic in self.topics
         ]
-        wanted_key = key_hash(event_filter.key, 0) if event_filter.key else None
+
+        # `key_hash` uses the position only for events without a key, so any will do here.
+        wanted_key = key_hash(event_filter.key, position=0) if event_filter.key else None
         partition_mask = event_filter.partitions
         needs_record = event_filter.needs_record
         topic_numbers = self._numbers
+
         for i in indexes:
             topic_number = topic_numbers[i]
             if not topic_is_wanted[topic_number]:
@@ -130,7 +133,7 @@ class EventChunk:
             if wanted_key is not None and key != wanted_key:
                 continue
             if not (partition_mask >> (key % PARTITIONS)) & 1:
-                continue
+                continue  # The bit for the event's partition isn't set.
             position = self._positions[i]
             if position <= skip_until[topic_number]:
                 continue

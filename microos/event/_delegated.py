@@ -102,6 +102,9 @@ class DelegatedOperations:
         self._broker = broker
         self._state_machine = state_machine
         self._publish_dead_letter = publish_dead_letter
+
+        # A client sends each query, and a member authorizes it and runs the handler. A rejected
+        # dead letter is final, because any other member would reject it too.
         self._dead_letters = MemberQuery(
             kernel,
             "microos.event.dead_letter",
@@ -111,6 +114,7 @@ class DelegatedOperations:
             final=RejectedError,
             authorize=self._authorize_dead_letter,
         )
+        # Anyone may ask for the groups, because `redact` removes those that it may not see.
         self._groups = MemberQuery(
             kernel,
             "microos.event.groups",
@@ -122,16 +126,25 @@ class DelegatedOperations:
         )
 
     async def publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
-        """Have a member copy an event to its dead letter topic, like `_copy_event`."""
+        """Have a member copy an event to its dead letter topic.
+
+        Return the dead letter's position, or 0 if the event has expired in the meantime.
+        """
         stored = letter.stored
         reason = letter.reason[: limits.EVENT_STRING_LENGTH]
         topic = decode_record(stored.record).topic
         partition = stored.key % PARTITIONS
         request = _DeadLetterRequest(
-            group, topic, stored.position, partition, letter.attempts, reason
+            group=group,
+            topic=topic,
+            position=stored.position,
+            partition=partition,
+            attempts=letter.attempts,
+            reason=reason,
         )
+
         position = await self._dead_letters.query(request, self._clock.now() + READ_WAIT)
-        if not position:
+        if position == 0:
             problem = f"event {stored.position:x} expired before it could be dead-lettered"
             log_event(
                 self._kernel.runtime.observe,

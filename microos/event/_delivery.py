@@ -225,8 +225,11 @@ class ConsumerCore:
         self._ordered = ordered
         self._parallel = parallel
         self._may_isolate = may_isolate
+
+        # The partitions, and how far they have been read.
         self._partitions: dict[int, _PartitionCursor] = {}
         self._out_of_step: dict[int, _PartitionCursor] = {}
+        """The partitions that have a read position of their own."""
         self._in_step = 0
         """The bit mask of the other partitions."""
         self._shared_position = 0
@@ -234,11 +237,16 @@ class ConsumerCore:
         self._read_omits_partition = False
         """Whether any assigned partition is excluded from the read in progress."""
         self._is_read_paused = False
+        """Whether the last `next_read` declined to read because there was enough work."""
         self._revoked: dict[int, _PartitionCursor] = {}
         """The partitions to release once their running handlers have finished."""
+
+        # The events in memory. The head of each queue is either running, or waiting in one of the
+        # collections that follow.
         self._queues: dict[int, deque[_PendingEvent]] = {}
         """The pending events by key. Only the head of each queue may run."""
         self._ready: deque[_PendingEvent] = deque()
+        """The events that can start as soon as there is capacity."""
         self._doubtful: deque[_PendingEvent] = deque()
         """The events that are waiting to be announced."""
         self._suspects: list[tuple[int, int, _PendingEvent]] = []
@@ -250,14 +258,19 @@ class ConsumerCore:
         self._startable: list[_PendingEvent] = []
         """The announced events that can start now."""
         self._dead: list[_PendingEvent] = []
+        """The events to dead-letter."""
+
         self._releasing: frozenset[int] = frozenset()
         """The partitions being released by the in-flight commit."""
         self._commits = 0
+        """The number of commits that have been prepared."""
         self._running = 0
+        """The number of deliveries and dead letters whose outcome is outstanding."""
         self._suspect: _PendingEvent | None = None
         """The suspect event being isolated. While this is set, no other event may start."""
         self._pending_count = 0
         self._bytes = 0
+        """The total size of the pending events."""
         self.is_leaving = False
         """Whether the node is stopping (see `leave`)."""
 
@@ -322,6 +335,9 @@ class ConsumerCore:
             # No partition can accept an event, and those in step would be read regardless.
             for partition in self._partitions.values():
                 self._leave_step(partition)
+
+        # One read serves all partitions, so it starts at the earliest position that any of them
+        # needs. Iterate over a copy, because `_plan_read` may put a partition back in step.
         self._read_omits_partition = False
         starts = []
         mask = 0
@@ -333,6 +349,7 @@ class ConsumerCore:
                 starts.append(self._plan_read(partition))
             else:
                 self._read_omits_partition = True
+
         if self._in_step:
             mask |= self._in_step
             starts.append(self._shared_position)
@@ -413,14 +430,19 @@ class ConsumerCore:
         """Accept the next event of the current read."""
         partition = self._partitions.get(stored.key % self._partition_count)
         if partition is None or not partition.is_read:
-            return
+            return  # The partition has been released, or isn't part of this read.
         self._update_position(partition)
+
+        # A lagging key has a read position of its own, behind that of its partition. An event at or
+        # before the applicable position is wanted only if the previous owner left it
+        # unacknowledged.
         is_lagging = stored.key in partition.lagging
         is_new = stored.position > partition.lagging.get(stored.key, partition.position)
         if is_new and is_lagging and stored.key not in partition.rereading:
             return  # Earlier events with this key must be read first.
         if not is_new and stored.position not in partition.inherited:
             return  # The read started earlier for the sake of another partition or key.
+
         if not self._can_read(partition):
             # The partition has filled up. It sits out the rest of this read, and resumes here.
             self._leave_step(partition)
@@ -434,6 +456,7 @@ class ConsumerCore:
             partition.lagging.setdefault(stored.key, stored.position - 1)
             partition.rereading.discard(stored.key)
             return
+
         if is_lagging:
             partition.lagging[stored.key] = max(partition.lagging[stored.key], stored.position)
         self._accept(partition, stored)
@@ -528,12 +551,16 @@ class ConsumerCore:
         Args:
             interventions: Identifies the events whose backoff an operator has cut short.
         """
+        # Requeue the events whose backoff has ended.
         if interventions:
             self._cut_backoffs_short(now, interventions)
         while self._delayed and self._delayed[0][0] <= now:
             _, _, event = heappop(self._delayed)
-            event.due = -inf
+            event.due = -inf  # Otherwise, `_enqueue` would delay it again.
             self._enqueue(event)
+
+        # Dead letters need no handler, and announced events have already reserved their capacity,
+        # so neither has to wait.
         work: list[EventDelivery | DeadLetter] = []
         for event in self._dead:
             if not self._mark_running(event):
@@ -543,10 +570,11 @@ class ConsumerCore:
         for event in self._startable:
             self._deliver(event, work)
         self._startable.clear()
+
         # Reserve handler capacity for events whose attempt must be committed before delivery.
         # Otherwise, a backlog would starve them.
-        wanted = len(work) + self._free_capacity - len(self._doubtful)
-        while self._ready and len(work) < wanted:
+        work_limit = len(work) + self._free_capacity - len(self._doubtful)
+        while self._ready and len(work) < work_limit:
             self._deliver(self._ready.popleft(), work)
         return work
 
@@ -686,15 +714,19 @@ class ConsumerCore:
         Args:
             queued: The positions of the deliveries that haven't reached their handler yet.
         """
+        # Choose the events that this commit records as in flight. A suspect runs alone, so once one
+        # has been chosen, `_can_announce` is false for all others.
         if self._suspects and self._can_announce:
             _, _, self._suspect = heappop(self._suspects)
             self._announce(self._suspect)
         while self._doubtful and self._can_announce:
             self._announce(self._doubtful.popleft())
+
         self._commits += 1
         includes_idle = self._commits % IDLE_COMMIT_PERIOD == 0
         progress = []
         for partition in list(self._partitions.values()):
+            # A revoked partition is handed over only once its handlers have finished.
             releases = partition.is_revoked and not partition.running
             if partition.has_progress or releases or includes_idle:
                 progress.append(self._progress(partition, queued, releases=releases))
@@ -716,13 +748,19 @@ class ConsumerCore:
     def _progress(
         self, partition: _PartitionCursor, queued: Collection[int], *, releases: bool
     ) -> PartitionProgress:
-        """Return a partition's offset, with the unacknowledged events up to that offset."""
+        """Return a partition's offset, with the unacknowledged events up to that offset.
+
+        If this process dies, the next owner goes by each event's attempts and by whether it was in
+        flight, so both are adjusted to what would be true in that case.
+        """
         self._update_position(partition)
         until = self._commit_position(partition)
         partition.listed_until = until
+
         events = []
         for position in [each for each in partition.pending if each <= until]:
             event = partition.pending[position]
+            # An announced event is about to start, unless this commit gives up its partition.
             is_in_flight = event.is_running or (event.is_announced and not releases)
             attempts = event.attempts
             if self.is_leaving:
@@ -737,10 +775,12 @@ class ConsumerCore:
             elif position in queued:
                 attempts -= 1  # The latest attempt hasn't reached the handler yet.
             events.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
+
         return PartitionProgress(
             partition=partition.number,
             position=until,
             pending=(*partition.inherited.values(), *events),
+            # The crash count is reset once no event remains in doubt.
             crashes=partition.crashes if partition.has_doubtful_events() else 0,
             releases=releases,
             lagging=tuple(partition.lagging.items()),
@@ -776,15 +816,21 @@ class ConsumerCore:
         def stays(event: _PendingEvent | None) -> bool:
             return event is not None and event.stored.position not in partition.pending
 
+        # Remove the partition's events from wherever they are waiting. Filtering a heap may break
+        # its order, so the two heaps are rebuilt.
         self._ready = deque(filter(stays, self._ready))
         self._doubtful = deque(filter(stays, self._doubtful))
         self._dead = list(filter(stays, self._dead))
         self._announced = list(filter(stays, self._announced))
         self._startable = list(filter(stays, self._startable))
         self._suspects = [
-            (attempts, at, event) for attempts, at, event in self._suspects if stays(event)
+            (attempts, position, event)
+            for attempts, position, event in self._suspects
+            if stays(event)
         ]
-        self._delayed = [(due, at, event) for due, at, event in self._delayed if stays(event)]
+        self._delayed = [
+            (due, position, event) for due, position, event in self._delayed if stays(event)
+        ]
         heapify(self._suspects)
         heapify(self._delayed)
         if not stays(self._suspect):

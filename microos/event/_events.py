@@ -293,6 +293,7 @@ class Events(Handle):
         require_seconds("until", until)
         for name, number in (("limit", limit), ("offset", offset), ("after", after or 0)):
             require_count(name, number)
+
         event_filter = EventFilter(
             (topic,), key=key, origin=origin, since=since, until=until or inf
         )
@@ -300,6 +301,7 @@ class Events(Handle):
             if after is not None and (offset or reverse):
                 raise ValueError("search: `after` cannot be combined with `offset` or `reverse`")
             if broker := self._reads.broker_for(event_filter, after):
+                # The topic is stored in Kafka, whose search has no offset, so we apply that here.
                 matches = await broker.search(event_filter, offset + limit, reverse=reverse)
                 events = _truncate_by_size(matches[offset:])
             elif after is None:
@@ -309,6 +311,7 @@ class Events(Handle):
                 self._reads.report_missing(page, event_filter)
                 events = page.events
             else:
+                # Resuming after a position is a plain read, which may return more than `limit`.
                 page = await self._reads.read(after, event_filter)
                 events = page.events
         return [decode_event(each, UNTYPED) for each in self._reads.readable(events[:limit])]
@@ -382,10 +385,13 @@ class Events(Handle):
                 f"consumer group {group!r} does not exist, or you may not read its topics; check "
                 "`microos event groups` and `microos policy list`"
             )
-        if (
-            not self._kernel.local.is_untrusted
-        ):  # A member authorizes an untrusted client's command.
+
+        # An untrusted client's command is authorized by the member that receives it.
+        if not self._kernel.local.is_untrusted:
             self._parts.consumer_groups.state_machine.authorize_deletion(group, self._access)
+
+        # With a broker, the deletion takes two steps, and an error in the second must mention the
+        # first. If the group has consumers, we skip the first, and the command is rejected.
         change = MultiStepChange()
         if self._broker is not None and not info.consumers:
             # The offsets go first, because only a listed group can be deleted again.

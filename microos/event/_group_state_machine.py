@@ -186,14 +186,17 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> GroupCommandApplied:
         """Apply one command from an open session. Cost: O(consumers in the group)."""
+        # If a guard fails, the group has been deleted in the meantime, and the command is ignored.
         match command:
             case JoinGroup():
+                # This may delete a group of the same name, so it precedes the test for `is_new`.
                 self._make_way(command, stamp, events)
                 is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
                 return GroupCommandApplied(has_created=is_new)
             case LeaveGroup(name, consumer):
-                self._remove(name, ((session, consumer),), events)
+                consumer_id = (session, consumer)
+                self._remove(name, (consumer_id,), events)
             case CommitOffsets():
                 self._commit_offsets((session, command.consumer), command, events)
             case ReportFailures() if command.group in self.groups:
@@ -234,6 +237,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 "with `microos event delete-group`",
                 reason="count",
             )
+
+        # Every partition starts unowned, at the position that the first consumer has chosen.
         partitions = [
             GroupPartition(PartitionProgress(number, body.position)) for number in range(PARTITIONS)
         ]
@@ -253,8 +258,10 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     @staticmethod
     def _check_join(group: ConsumerGroup, body: JoinGroup) -> None:
         """Raise an error if a group can't accept a consumer."""
+        # Services may share a group only if both its creator and this consumer are trusted.
         # `authorize` can't decide this, because it may run before the group has been created.
-        if group.service != body.service and (group.is_untrusted or body.client_id):
+        involves_untrusted = group.is_untrusted or body.client_id != ""
+        if group.service != body.service and involves_untrusted:
             raise UnauthorizedError(
                 f"consumer group {body.group!r} belongs to another service; use a different group "
                 "name, or delete the group with `microos event delete-group`"
@@ -331,6 +338,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     def _commit_offsets(
         self, consumer: ConsumerId, body: CommitOffsets, events: list[object]
     ) -> None:
+        """Store a consumer's progress, and reassign the partitions that it gives up."""
         group = self.groups.get(body.group)
         state = None if group is None else group.consumer(consumer)
         if group is None or state is None or body.number <= state.last_commit:
@@ -338,6 +346,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         state.last_commit = body.number
         # This compares the old progress with the new, so it must precede the update below.
         self._record_failures(consumer, body, group)
+
         must_rebalance = False
         for progress in body.progress:
             partition = group.partitions[progress.partition]
@@ -347,6 +356,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             if progress.releases:
                 partition.owner = None
                 must_rebalance = True
+
+        # Only a consumer that is shutting down sends `still_owned`.
         if body.still_owned is not None:
             state.is_stopping = True
             must_rebalance = True
@@ -355,6 +366,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             for number, partition in self.owned(body.group, consumer).items():
                 if number not in body.still_owned:
                     partition.owner = None
+
         if must_rebalance:
             self._rebalance(body.group, events)
 
@@ -473,9 +485,16 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         *,
         crashed: bool = False,
     ) -> None:
+        """Remove consumers from a group, and reassign their partitions.
+
+        Args:
+            crashed: Whether their sessions ended before they had left the group.
+        """
         group = self.groups.get(name)
         if group is None or not any(consumer in removed for consumer, _ in group.consumers):
             return
+
+        # Find out who wasn't stopping before the removal discards the consumers' states.
         staying = group.staying()
         group.consumers = [
             (consumer, state) for consumer, state in group.consumers if consumer not in removed
@@ -485,6 +504,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 continue
             # A consumer that was stopping had no more events to start, so it left none in doubt.
             if crashed and partition.owner in staying:
+                # Consumers only distinguish between no crash, one, and several.
                 crashes = min(2, partition.progress.crashes + 1)
                 partition.progress = msgspec.structs.replace(partition.progress, crashes=crashes)
             partition.owner = None
@@ -495,6 +515,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         group = self.groups[name]
         consumers = group.staying()
         events.append(GroupChanged(name))
+
         counts: dict[ConsumerId | None, int] = dict.fromkeys(consumers, 0)
         # Each consumer gets `share` partitions, and `spare` of the consumers get one more.
         share, spare = divmod(PARTITIONS, len(consumers)) if consumers else (0, 0)
@@ -502,6 +523,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         # A partition stays with the consumer that it is meant for, unless that one has enough.
         moving: list[GroupPartition] = []
         for partition in group.partitions:
+            # `counts` has a key for each staying consumer, so a departed one is passed over.
             consumer = partition.next if partition.next in counts else partition.owner
             limit = share + 1 if spare else share
             if consumer not in counts or counts[consumer] >= limit:
@@ -509,7 +531,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 continue
             counts[consumer] += 1
             if counts[consumer] > share:
-                spare -= 1
+                spare -= 1  # This consumer has taken one of the extra partitions.
             self._assign(partition, consumer)
 
         # Each of the others goes to the consumer with the fewest, or to nobody if there is none.
@@ -563,6 +585,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     # Untrusted clients.
 
     def authorize(self, command: Command, access: Authorizer) -> None:
+        """Raise an error unless an untrusted client may submit a command."""
         group = self.groups.get(command.group)
         resource = f"consumer group {command.group!r}"
         # A client may always leave, and commands affect only the consumers of their own session.
@@ -576,6 +599,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 if command.client_id != current_client() or not access.runs(command.service):
                     access.reject(resource, "the consumer is attributed to another node or service")
             case CommitOffsets() if group is not None:
+                # A client that has lost access to the topics must not acknowledge their events.
                 require_read(access, group.patterns)
             case ReportFailures():
                 if group is None or not access.runs(group.service):
@@ -585,7 +609,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             case DeleteGroup():
                 self.authorize_deletion(command.group, access)
             case ResolveFailing() | ResolveDeadLetters() | DiscardDeadLetters():
-                super().authorize(command, access)  # A member must check the event's topic.
+                # The base class denies the command. A client asks a member to submit it instead,
+                # because the event's topic must be checked first.
+                super().authorize(command, access)
 
     def authorize_deletion(self, name: str, access: Authorizer) -> None:
         """Raise `UnauthorizedError` unless the current actor may delete a group."""

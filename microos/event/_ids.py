@@ -69,25 +69,32 @@ class IdWindow:
         return self._count
 
     def find(self, topic: str, id: str) -> int | None:
-        """Return the position of the event with this ID, or None if it isn't in the window."""
+        """Return the position of the event with this ID, or None if it isn't in the window.
+
+        As a side effect, this drops the expired entries from the ID's bucket.
+        """
         number, hashed = _bucket_and_hash(topic, id)
         bucket = self._buckets.get(number)
         if bucket is None:
             return None
-        # A bucket is in log order, so its expired entries come first.
-        expired = 0
-        while expired < len(bucket):
-            if _entry.unpack_from(bucket, expired)[1] > self._expired_until:
-                break
-            expired += _entry.size
-        del bucket[:expired]
 
+        # A bucket is in log order, so its expired entries come first.
+        expired_bytes = 0
+        while expired_bytes < len(bucket):
+            _, oldest_position = _entry.unpack_from(bucket, expired_bytes)
+            if oldest_position > self._expired_until:
+                break
+            expired_bytes += _entry.size
+        del bucket[:expired_bytes]
+
+        # Searching the raw bytes is fast, but only a match at the start of an entry is a hash.
         offset = bucket.find(hashed)
-        while offset > 0 and offset % _entry.size:  # The match straddles two entries.
+        while offset > 0 and offset % _entry.size != 0:
             offset = bucket.find(hashed, offset + 1)
         if offset < 0:
             return None
-        position: int = _entry.unpack_from(bucket, offset)[1]
+        entry: tuple[bytes, int] = _entry.unpack_from(bucket, offset)
+        _, position = entry
         return position
 
     def add(self, topic: str, id: str, position: int, time: int) -> None:

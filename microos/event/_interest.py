@@ -206,23 +206,28 @@ class _InterestPeer:
         """Whether the member table has listed this process. Until then, it counts as live."""
         self.is_live = True
         self.is_forgotten = False
+        """Whether it has been removed from the directory, which ends its sending task."""
 
         # What we tell it.
         self.backlog = backlog
         self.has_work = trio.Event()
         self.refresh_at = -inf
+        """When to send it an update even if nothing has changed."""
         self.silence = 0
         """The steps for which subscriptions have waited for it since its last acknowledgment."""
         self.is_full = False
+        """Whether it ignored some of our latest additions for lack of room."""
 
         # What it tells us.
         self.generation = 0
         self.next_number = 0
+        """The number of the update that we expect next in its current `generation`."""
         self.is_subscriber = False
         self.is_complete = False
         """Whether our copy of its subscriptions has caught up at least once."""
         self.is_introducer = False
         self.has_introduced = False
+        """Whether it has responded to a request for introductions."""
         self.dead_introductions: tuple[PeerId, ...] = ()
         """The dead peers that it named last. Most never return, so we meet only those that do."""
 
@@ -313,8 +318,10 @@ class SubscriptionDirectory:
         """Recent results of `receivers`. Any thread may read it, but must not change it."""
         self._table = _SubscriptionTable(self.cache)
         self._generation = 0
+        """The generation of the newest backlog (see `InterestUpdate.generation`)."""
         self._incarnation = 0
         """This process's incarnation in the member table, when we last looked."""
+
         self._is_started = not kernel.settings.client
         """A client takes part only once it needs to, because many only enqueue tasks."""
         self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
@@ -322,11 +329,16 @@ class SubscriptionDirectory:
         self._is_counting_silence = False
         self._first_messages = trio.lowlevel.ParkingLot()
         """The tasks in `wait_informed` and `wait_introduced`."""
+
         self._is_subscriber = False
+        """Whether this process has ever had a subscription."""
         self._is_informed = False
         self._has_joined = False
+        """Whether the member table has ever listed an introducer."""
         self._join_deadline = inf
+        """When `_wait_joined` gives up. Its first call sets this."""
         self._join_lock = trio.Lock()
+
         kernel.members.on_change(self._on_members_changed)
         kernel.calls.serve_inline(ENDPOINT, self._receive)
         if not kernel.local.is_untrusted:
@@ -439,7 +451,10 @@ class SubscriptionDirectory:
         cached = self.cache.get(topic)
         if cached is not None:
             return cached
-        alone: list[tuple[SubscriptionTarget, ...]] = []
+
+        # A message goes to one target from each tuple, so a group shares a tuple, and every other
+        # subscription gets its own.
+        ungrouped: list[tuple[SubscriptionTarget, ...]] = []
         groups: dict[str, list[SubscriptionTarget]] = {}
         for id, subscription in self._table.match(topic):
             if id != self._id and not self._peers[id].is_live:
@@ -448,8 +463,9 @@ class SubscriptionDirectory:
             if subscription.group:
                 groups.setdefault(subscription.group, []).append(target)
             else:
-                alone.append((target,))
-        receivers = (*alone, *map(tuple, groups.values()))
+                ungrouped.append((target,))
+        receivers = (*ungrouped, *map(tuple, groups.values()))
+
         # Publishers skip `is_informed` for a cached topic, so cache nothing until that is true.
         if self._is_informed:
             if len(self.cache) >= limits.TOPIC_CACHE_SIZE:
@@ -664,9 +680,10 @@ class SubscriptionDirectory:
         failures = 0
         while not peer.is_forgotten:
             if not peer.is_live:
-                failures = 0
+                failures = 0  # If it revives, start again with the shortest backoff.
                 await self._wait_for_work(peer, inf)  # `_review` wakes us if it revives or leaves.
                 continue
+
             try:
                 deadline = self._clock.now() + TIMEOUT
                 route = self._route_to(peer.id)
@@ -678,7 +695,7 @@ class SubscriptionDirectory:
                     return
                 await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
                 failures += 1
-                self._review(peer)
+                self._review(peer)  # Give up on a silent peer that gossip has never listed.
             else:
                 self._on_ack(peer, update, ack)
                 return
@@ -695,19 +712,25 @@ class SubscriptionDirectory:
         return self._kernel.log.followed
 
     def _on_ack(self, peer: _InterestPeer, update: InterestUpdate, ack: InterestAck) -> None:
+        """Act on a peer's response to `update`, and wake the tasks that were waiting for it."""
         if ack.status is InterestStatus.GONE:
             self._forget(peer)
             return
         peer.heard_at = self._clock.now()
         peer.silence = 0
+
+        # The peer lacks our earlier updates, so send all subscriptions again, immediately.
         if ack.status is InterestStatus.START_OVER:
             peer.backlog = self._new_backlog()
             peer.refresh_at = -inf
             return
+
+        # Warn only when the peer becomes full, not for every update while it is.
         if ack.status is InterestStatus.FULL and not peer.is_full:
             self._report_full(peer)
         if update.added:  # Only an update with additions shows whether there is room.
             peer.is_full = ack.status is InterestStatus.FULL
+
         if update.wants_introductions:
             peer.has_introduced = True
             for id in ack.introductions:
@@ -715,6 +738,8 @@ class SubscriptionDirectory:
             peer.dead_introductions = ack.dead_introductions
             self._meet_revived(peer.dead_introductions)
             self._first_messages.unpark_all()
+
+        # The update is acknowledged, so the subscriptions in it no longer wait for this peer.
         self._wake(peer.backlog.in_flight)
         peer.backlog.in_flight = ()
         peer.backlog.number += 1

@@ -87,16 +87,21 @@ class KafkaBroker:
     def _lag(
         self, name: str, patterns: Sequence[str], since: float, with_age: bool
     ) -> tuple[int, float]:
-        """Compare a group's committed offsets with the ends of its partitions. This blocks."""
+        """Compare a group's committed offsets with the ends of its partitions. This blocks.
+
+        Return the number of unhandled events, and the Unix time of the oldest one. The time is 0
+        if there is none, or unless `with_age` is set.
+        """
         cluster = self._cluster
         partitions = cluster.partitions(patterns)
         committed = cluster.committed(name)
-        starts = cluster.offsets(partitions, since=0)
+        starts = cluster.offsets(partitions, since=0)  # The oldest retained offsets.
         ends = cluster.offsets(partitions, since=None, stable=True)
         # Where the group has never committed, it will start at `since`.
         starts |= cluster.offsets([each for each in partitions if each not in committed], since)
+
         lag = 0
-        backlogs = {}
+        backlogs = {}  # For each partition that lags, the offsets that hold its unhandled events.
         for partition in partitions:
             first = starts[partition]
             end = ends[partition]
@@ -104,16 +109,19 @@ class KafkaBroker:
             if commit is None:
                 unhandled = end - first
             else:
+                # The commit's metadata counts in event positions, which are offsets plus `base`.
                 base = base_position(*partition)
                 progress = from_commit(commit.offset, commit.metadata, base)
+                first_unread = progress.position - base + 1
                 # Events before `first` have expired, so they don't count.
-                unread = end - max(first, progress.position - base + 1)
+                unread = end - max(first, first_unread)
                 pending = sum(1 for each in progress.pending if each.position - base >= first)
                 unhandled = unread + pending
                 first = max(first, commit.offset)
             if unhandled > 0:
                 lag += unhandled
                 backlogs[partition] = range(first, end)
+
         oldest = self._oldest_time(backlogs) if with_age else 0.0
         return lag, oldest
 

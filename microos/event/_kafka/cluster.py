@@ -197,8 +197,12 @@ class KafkaCluster:
 
     def ping(self, timeout: float = TIMEOUT / 2) -> None:
         """Check that a broker responds, as `EngineMonitor.add` requires."""
+        # The topic doesn't exist, but the response lists the brokers all the same.
         topic = self.url.prefix + "microos.probe"
         servers = self.url.options["bootstrap.servers"].split(",")
+
+        # Wait in short steps, so that a misconfigured URL is reported without waiting out the
+        # timeout. Each step examines the next bootstrap server.
         for step in range(max(1, round(timeout / PING_STEP))):
             brokers = {}
             with suppress(KafkaException):
@@ -211,6 +215,8 @@ class KafkaCluster:
                 return
             if problem := self._misconfiguration(servers[step % len(servers)]):
                 raise SettingsError([f"event.backend: {problem}"])
+
+        # No broker has responded, and nothing proves the URL wrong, so this is an outage.
         self._group_admin = None  # Its coordinators won't survive the outage.
         error = self._last_error or KafkaError(KafkaError._TIMED_OUT)
         if error.code() == KafkaError._ALL_BROKERS_DOWN:
@@ -244,19 +250,23 @@ class KafkaCluster:
         metadata = self._admin.list_topics(timeout=TIMEOUT)
         if name in metadata.topics:
             return
+
         # The metadata omits brokers that are down, so ask for all replicas first. Kafka assigns
         # them to such brokers too, and an outage must not lower the replication permanently.
         replicas = self.url.replicas or REPLICAS
         error = self._request_topic(name, replicas)
-        is_too_many = error is not None and error.code() == KafkaError.INVALID_REPLICATION_FACTOR
-        brokers = _count_brokers(metadata) if is_too_many else 0
-        if 0 < brokers < replicas:
-            if self.url.replicas is not None:
-                raise RejectedError(
-                    f"event.backend: cannot create {name!r} with {replicas} replicas on {brokers} "
-                    "broker(s); add brokers, or lower the URL's option replicas"
-                )
-            error = self._request_topic(name, brokers)
+        if error is not None and error.code() == KafkaError.INVALID_REPLICATION_FACTOR:
+            # If Kafka has too few brokers, settle for a replica on each, unless the URL insists.
+            brokers = _count_brokers(metadata)
+            if 0 < brokers < replicas:
+                if self.url.replicas is not None:
+                    raise RejectedError(
+                        f"event.backend: cannot create {name!r} with {replicas} replicas on "
+                        f"{brokers} broker(s); add brokers, or lower the URL's option replicas"
+                    )
+                error = self._request_topic(name, brokers)
+
+        # Another node may have created the topic in the meantime, which is just as good.
         if error is not None and error.code() != KafkaError.TOPIC_ALREADY_EXISTS:
             raise KafkaException(KafkaError(error.code(), f"cannot create {name!r}: {error.str()}"))
 
