@@ -65,6 +65,7 @@ def raise_bulk_failure(
 
     is_certain = not any(isinstance(error, UncertainError) for error in failed.values())
     verb = "deleted" if bulk_operation_of(writes) == "delete_many" else "written"
+    # A `LimitError` lists the keys that failed, so it can also describe a partial success.
     if is_certain and over_limit:
         raise LimitError(
             f"bucket {bucket!r}: {len(failed)} of {len(writes)} values were not {verb}, "
@@ -72,9 +73,12 @@ def raise_bulk_failure(
             reason=cause.reason,
             keys=tuple(failed),
         ) from cause
+
     # The other errors promise that nothing was written, which is true only if every key failed.
     if is_certain and len(failed) == len(writes):
         raise cause
+
+    # Either some write's outcome is unknown, or the operation has partly succeeded.
     raise UncertainError(
         f"bucket {bucket!r}: {len(failed)} of {len(writes)} values may not have been "
         f"{verb}, starting at key {first_key!r} ({cause}); retry the affected writes",

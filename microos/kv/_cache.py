@@ -103,8 +103,8 @@ class ResultCache(msgspec.Struct, eq=False):
 
     async def clear(self, prefix: bytes) -> None:
         """Invalidate every key that starts with `prefix`."""
-        # An error is raised after the nursery, which would wrap it in an exception group.
         permits = trio.Semaphore(CLEAR_CONCURRENCY)
+        # Raise an error only after the nursery, which would wrap it in an exception group.
         failure: MicroosError | None = None
 
         async def invalidate(key: bytes) -> None:
@@ -123,6 +123,9 @@ class ResultCache(msgspec.Struct, eq=False):
                     nursery.start_soon(invalidate, key)
             except MicroosError as error:
                 failure = error
+
+        # The near cache may hold keys that the scan didn't list, because another process had just
+        # removed them or because the scan failed.
         self.claims._invalidate_prefix(prefix)
         if failure is not None:
             raise failure
@@ -165,11 +168,14 @@ class CacheLookup:
         self.is_settled = False
         must_load = False
         with suppress(MicroosError):
+            # Each pass acts on the key's current state. There is another pass if a different caller
+            # claims the key first, or once the claim that we waited for has ended.
             while not must_load:
                 # Use a quorum read, because a single replica may have missed an invalidation.
                 item = await self._cache.values.read(self._key)
                 has_waited = self._deadline is not None
                 if item is None:
+                    # Version 0 makes the claim conditional on the key still being absent.
                     must_load = await in_node(self._try_claim(Version(0)))
                 elif item.value.startswith(CLAIM):
                     has_claim_ended = await in_node(self._wait_for_loader(item))

@@ -178,18 +178,23 @@ def cached(
         require_seconds(argument, value)
         if not value > 0.0:
             raise ValueError(f"{argument} must be positive, got {value!r}")
-
     require_bool("near_cache", near_cache)
 
     def decorate(function: Callable[..., Any], /) -> Any:
         results = _CachedResults(function, name, ttl, timeout, near_cache)
         wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap_blocking
-        call, run = wrap(function, results)
+        call, run_on_cache = wrap(function, results)
+
+        # For an `async def` function, `run_on_cache` is async too, so these return coroutines.
+        def invalidate(*args: Any, **kwargs: Any) -> Any:
+            return run_on_cache(lambda cache: results.invalidate(cache, args, kwargs))
+
+        def clear() -> Any:
+            return run_on_cache(lambda cache: cache.clear(results.prefix))
+
         wrapper: Any = wraps(function)(call)
-        wrapper.invalidate = lambda *args, **kwargs: run(
-            lambda cache: results.invalidate(cache, args, kwargs)
-        )
-        wrapper.clear = lambda: run(lambda cache: cache.clear(results.prefix))
+        wrapper.invalidate = invalidate
+        wrapper.clear = clear
         return wrapper
 
     return decorate
@@ -208,12 +213,15 @@ def _wrap_async(function: Callable[..., Any], results: _CachedResults) -> tuple[
         result = results.find_near(node, key)
         if result is not _MISS:
             return result
+
         with results.lookup(node, key) as lookup:
             while (data := await _in_node(node, lookup.find())) is not None:
                 # The entry may have been written by another version of the application. If it can't
                 # be decoded, the next `find` treats it as a miss.
                 with suppress(Exception):
                     return results.codec.decode(data)
+
+            # There is no usable result in the cache, so it is this caller's job to compute one.
             data = results.codec.encode(await function(*args, **kwargs), results.name)
             await _in_node(node, lookup.store(data))
             # Return a decoded copy, so that a miss gives the caller just what a hit would.
@@ -234,16 +242,21 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
         result = results.find_near(node, key)
         if result is not _MISS:
             return result
+
         with results.lookup(node, key) as lookup:
             in_node = front_ends_of(node).threads.run
             while (data := in_node(lookup.find())) is not None:
+                # If the entry can't be decoded, the next `find` treats it as a miss.
                 with suppress(Exception):
                     return results.codec.decode(data)
-            # A thread is cancelled with an ordinary error, which `find` takes for a store failure.
+
+            # A thread is cancelled with an ordinary error, which `find` takes for a store failure
+            # and reports as a miss. A cancelled caller must not go on to run the function.
             if is_thread_abandoned():
                 raise interruption_error(CANCELLED)
             data = results.codec.encode(function(*args, **kwargs), results.name)
             in_node(lookup.store(data))
+            # Return a decoded copy, so that a miss gives the caller just what a hit would.
             return results.codec.decode(data)
 
     def run(operation: _Operation) -> None:
@@ -282,6 +295,9 @@ class _CachedResults:
         self.name = name or qualified_name(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"cannot cache generator function {self.name}; return a list instead")
+
+        # A key is the prefix, a hash of the arguments, and the suffix. The suffix is empty unless
+        # the results can't be shared with other workers.
         if name:  # All functions with this name share their results, so they need the same keys.
             namespace = bytes(16)
             self._suffix = b""
@@ -289,11 +305,13 @@ class _CachedResults:
             namespace, self._suffix = _namespace_of(function)
         self.prefix = b"cached:" + namespace
         """The common prefix of this function's keys."""
+
         self._function = inspect.unwrap(function)
         self._signature = inspect.signature(function)
         self._ttl = ttl
         self._timeout = timeout
         self._near_cache = near_cache
+
         # Defaults are part of the key, so a mutable one could make a memoized key go out of date.
         defaults = [each.default for each in self._signature.parameters.values()]
         self._memoizes_keys = near_cache and all(
@@ -302,6 +320,7 @@ class _CachedResults:
         self._memoized_key = lru_cache(MEMOIZED_KEYS, typed=True)(
             lambda *args, **kwargs: self.key_of(args, kwargs)
         )
+
         self._caches: WeakKeyDictionary[_CachingNode, ResultCache] = WeakKeyDictionary()
         # Reject an unsupported return type now, unless it names a class that is defined later.
         with suppress(NameError):
@@ -410,25 +429,29 @@ def _namespace_of(function: Callable[..., Any]) -> tuple[bytes, bytes]:
 
 
 def _captured_by(function: Callable[..., Any]) -> tuple[object, ...] | None:
-    """Return the captured state that distinguishes functions with the same name, if known.
+    """Return the captured state that tells functions with the same name apart, or None if unknown.
 
     `functools.wraps` copies the qualified name to every decorator layer, so the closure of each
     layer must be included.
     """
     state: list[object] = []
+    # Walk from the outermost decorator to the function itself, which has no `__wrapped__`.
     layer: Any = function
     while layer is not None:
         if inspect.ismethod(layer):
             state.append(layer.__self__)
             layer = layer.__func__
+        # All lambdas of a scope have the same name, and other callables have no closure to read.
         if not inspect.isfunction(layer) or layer.__name__ == "<lambda>":
             return None
+
         captured = _free_variables(layer)
         # A variable that isn't bound yet could get any value later. The exception is the name of a
         # recursive function, which is only bound once its decorators have returned.
         unbound = set(layer.__code__.co_freevars) - captured.keys() - {layer.__name__}
         if unbound:
             return None
+
         wrapped = getattr(layer, "__wrapped__", None)
         if wrapped is not None:
             # The next iteration describes the wrapped function.

@@ -61,14 +61,19 @@ class StoreCoordinator:
         self.durations = durations
         self._on_error = on_error
         self._core: StoreCore | None = None
+        """The current core, or None until the subclass has created one."""
         self._waiting: dict[int, Waiter[object]] = {}
         """The callers of the running operations, by operation number."""
         self._pumping = False
+        """Whether `_pump` is running, which keeps an effect from entering it again."""
         self._is_flush_scheduled = False
         self.capacity = WeightedSemaphore(
             "kv.operations", scheduler, limits.KV_OPERATIONS_MAX, scheduler.waiter
         )
-        # An untrusted client has no access to the replicas, so it calls their gateway instead.
+        """Limits the operations in flight. A large write counts as several."""
+
+        # Only an untrusted client has a request token. It has no access to the replicas, so it
+        # calls their gateway instead.
         self._channel = (
             calls.store if calls.request_token is None else GatewayChannel(calls, on_error)
         )
@@ -105,12 +110,14 @@ class StoreCoordinator:
         """
         units = 1 + size // limits.KV_OPERATION_BYTES
         with self.recorder.span("store", name, durations=self.durations):
+            # There usually is room, in which case this saves an `await`.
             if not self.capacity.try_acquire(units):
                 await self.capacity.acquire(deadline, units)
             try:
                 core = self._running_core()
                 number = begin(core, self.scheduler.now())
                 waiter = self._waiting[number] = self.scheduler.waiter()
+
                 # Send the requests now if there are few operations, and otherwise together with the
                 # others of this loop iteration. Unlike `_waiting`, `capacity.used` includes the
                 # callers that are about to resume, and that may well start their next operations.
@@ -145,18 +152,21 @@ class StoreCoordinator:
     async def execute(self, begin: Sequence[BeginOperation]) -> list[object]:
         """Like `run_all`, but record no span, and leave it to the caller to limit concurrency."""
         waiters: list[Waiter[object]] = [self.scheduler.waiter() for _ in begin]
-        numbers: list[int] = []
+        operation_numbers: list[int] = []
         core = self._running_core()
         try:
+            # Start all operations before sending anything, so that their requests share frames. One
+            # that fails to start has the error as its result, and doesn't affect the others.
             for begin_one, waiter in zip(begin, waiters, strict=True):
                 try:
                     number = begin_one(core, self.scheduler.now())
                 except MicroosError as error:
                     waiter.settle(error)
                 else:
-                    numbers.append(number)
+                    operation_numbers.append(number)
                     self._waiting[number] = waiter
             self._pump(core)
+
             for waiter in waiters:
                 # Always wait for the last one, so that the call is a checkpoint even if every
                 # operation has finished immediately.
@@ -165,7 +175,8 @@ class StoreCoordinator:
                         await waiter.wait(do_nothing)
             return [waiter.result for waiter in waiters]
         finally:
-            for number in numbers:  # This has no effect on the operations that have finished.
+            # This has no effect on the operations that have finished.
+            for number in operation_numbers:
                 self._cancel(core, number)
 
     def _cancel(self, core: StoreCore, number: int) -> None:
@@ -207,8 +218,7 @@ class StoreCoordinator:
                 try:
                     self._perform(core, effects)
                 except Exception as error:
-                    # If the error causes a response to be dropped, the peer's request will time
-                    # out.
+                    # Carrying on is safe: if a message was dropped, its request will time out.
                     self._on_error("kv", error)
         finally:
             self._pumping = False

@@ -97,28 +97,37 @@ class StoreDriver(StoreCoordinator):
         At consistency level `one`, the replicas' clocks don't suffice to order a process's writes.
         """
         self._has_stopped = False
+
         self._responders: dict[int, Callable[[AnyRingResponse], object]] = {}
         """Where to send each deferred response, by the handle that the core knows it by."""
         self._last_handle = 0
+
         self._reported: tuple[int, int] = (0, 0)
         """The ring revision and the number of in-sync replicas last reported to the leader."""
         self._reported_at = -inf
         self._report_at = inf
+        """When the next in-sync report is due, or inf if none is."""
         self._in_sync_epoch = 0
         """The latest ring epoch in which this node has advertised that it is fully in sync."""
         self._has_draining_owner = False
+        """Whether a stopping node still owns slots, and so wants to hear of our fill progress."""
         self._announced_entries_filled = 0
         self._announced_is_full = False
         self._progress_due = -inf
+        """The earliest time at which fill progress may be announced again."""
+
         self._changed = trio.Event()
+        """Set whenever `is_ready` may have changed."""
         self._alarm = Alarm(self.scheduler, self._deadline, self._wake)
         runtime = kernel.runtime
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
             "kv.updates", runtime.random("kv.updates"), kernel.calls.request_token
         )
         self._watches = KeyWatches(self.scheduler, lambda: self.core, self._channel.send)
+
         kernel.members.on_change(self._members_changed)
         kernel.ring.on_change(self._ring_changed)
+        # A node that owns no keys needs none of this, and starts its core on first use.
         if participates:
             kernel.tasks.on_start(self._run)
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
@@ -154,9 +163,9 @@ class StoreDriver(StoreCoordinator):
         kernel = self._kernel
         now = self.scheduler.now()
         wall = self.scheduler.wall()
-        kind = StoreCore
+        core_class = StoreCore
         if is_untrusted(kernel.ring.owner.node_id):
-            kind = DelegatingStoreCore
+            core_class = DelegatingStoreCore  # It has no access to the replicas.
 
         # All cores of a process share one start time, because replicas use the sender's uptime to
         # measure how long a request was in transit.
@@ -164,7 +173,7 @@ class StoreDriver(StoreCoordinator):
             me: ReplicaOwner, last_operation: int, replica: Replica | None
         ) -> StoreCore:
             random_stream = "kv" if me == kernel.ring.owner else "kv.path"
-            return kind(
+            return core_class(
                 me,
                 self._settings,
                 random=kernel.runtime.random(random_stream),
@@ -179,8 +188,14 @@ class StoreDriver(StoreCoordinator):
         last_operation = 0 if self._core is None else self._core.last_operation
         self._core = create_core(kernel.ring.owner, last_operation, replica=None)
         kernel.calls.store.server = self.serve
+
+        # The new core knows neither the members nor the ring. The two handlers tell it, and also
+        # fill them in to the status, which therefore has to exist first.
         self.status = StoreStatus(
-            create_core, self._core.replica, self._core.ring, LiveMembersChanged({})
+            create_core=create_core,
+            replica=self._core.replica,
+            ring=self._core.ring,
+            members=LiveMembersChanged({}),
         )
         self._members_changed()
         self._ring_changed()
@@ -268,16 +283,20 @@ class StoreDriver(StoreCoordinator):
         """Call `method(coordinator, *arguments)` with the coordinator of the caller's data path.
 
         Args:
+            consistency_one: Whether the operation waits for one replica instead of a quorum.
             is_get: Whether the operation reads a single key.
             needs_loop: See `DataPaths.run`.
         """
         status = self.status
         if consistency_one:
+            # From now on, only synchronized clocks can keep this process's writes in order.
             self.synchronizes_clocks = True
+        # A path creates its core from the status, which the node's own core has yet to publish.
         if status is None:
             return in_node(method(self, *arguments))
-        # The node's own core is the fastest if it needs no other node. A get doesn't even need the
-        # node's thread then.
+
+        # If the operation needs no other node, the node's own core is the fastest. The exception
+        # is a get, because a path can read the local replica without switching threads.
         if self._participates and not is_get:
             is_only_member = len(status.ring.members) < 2
             if consistency_one or is_only_member:

@@ -170,17 +170,27 @@ class DurableStore:
         self.state_machine = DurableStateMachine(require_embedded)
         self.declared = DurableNames()
         self._expiry = DurableExpiry(kernel, self.state_machine)
+
+        # What a member needs in order to respond to other nodes.
         self._applied = trio.Event()
+        """Set, and then replaced, whenever the state machine changes."""
         self._recent: deque[tuple[int, bytes, int]] = deque()
         """The revision, bucket and name hash of each change since `_recent_after`."""
         self._recent_after = 0
+        """The revision up to which changes have been forgotten."""
         self._restores = 0
         """How many times a snapshot has replaced the state."""
         self._turns = _UpdateTurns(self._clock)
+
+        # This node's own watches.
         self._watchers: dict[int, dict[trio.Event, None]] = {}
         """The events of the waiting watchers, keyed by name hash."""
         self._watched_buckets: Counter[str] = Counter()
+        """The number of watchers in each bucket."""
         self._is_polling = False
+
+        # Each query is both ends of a request: this node sends it to a member, and serves it with
+        # the given handler if it has a log replica itself.
         self._reads = MemberQuery(
             kernel,
             "microos.kv.durable",
@@ -211,9 +221,10 @@ class DurableStore:
             wait=POLL_WAIT,
             authorize=lambda poll: self._require("kv.read", poll.buckets),
         )
+
         kernel.state_machines.register(self.declared)
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
-        kernel.state_machines.on_history_replaced(lambda: self._wake_watchers(None))
+        kernel.state_machines.on_history_replaced(lambda: self._wake_watchers(hashes=None))
         kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:
             kernel.shutdown.add_handover("durable buckets", self._keys_at_risk)
@@ -340,11 +351,15 @@ class DurableStore:
         await kernel.log.wait_joined(deadline)
         if not self._settings.require_data_dir:
             return
+
+        # `volatile_majority` names the voters without a data directory for as long as they are too
+        # many. That can resolve itself, because members that have one are promoted in their place.
         while volatile_voters := kernel.log.volatile_majority():
             # Honor the cluster members' `require_data_dir` setting rather than the local one, so
             # that a client with default settings works against a test cluster.
             if not (await self.usage(deadline)).requires_data_dir:
                 return
+
             problem = (
                 f"bucket {bucket!r} is durable, but the following voters have no data directory "
                 f"and would lose the bucket's data on shutdown: {', '.join(volatile_voters)}"
@@ -390,28 +405,32 @@ class DurableStore:
         Unlike a reader of the event log, this task receives only hints. A member remembers a few
         recent changes, and after a gap all watchers simply read their keys again.
         """
-        revision = 0
+        revision = 0  # We have been told of all changes up to this revision.
         try:
             while self._watchers:
                 poll = PollDurableChanges(revision, list(self._watched_buckets))
                 try:
                     changes = await self._polls.query(poll, self._clock.now() + 3 * POLL_WAIT)
                 except UnauthorizedError:
-                    self._wake_watchers(None)  # The affected watchers fail when they reread.
+                    # The error doesn't say whom it concerns. They find out when they reread.
+                    self._wake_watchers(hashes=None)
                     await self._clock.sleep_until(self._clock.now() + DENIED_POLL_DELAY)
                     continue
                 except MicroosError:
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                     continue
-                # Ask for the same changes again if another bucket has been watched meanwhile.
-                if self._watched_buckets.keys() <= {*poll.buckets}:
+
+                # The response only covers the buckets that we asked about. If another one has been
+                # watched meanwhile, stay at the old revision, so that its changes aren't skipped.
+                covers_all_buckets = self._watched_buckets.keys() <= {*poll.buckets}
+                if covers_all_buckets:
                     revision = changes.revision
                 self._wake_watchers(changes.hashes)
                 await self._clock.sleep_until(self._clock.now() + POLL_DELAY)
         finally:
             self._is_polling = False
             # If the node has stopped, each watcher's next read will raise.
-            self._wake_watchers(None)
+            self._wake_watchers(hashes=None)
 
     def _wake_watchers(self, hashes: list[int] | None) -> None:
         """Wake the watchers of the keys with these name hashes, or all of them for None."""
@@ -448,13 +467,17 @@ class DurableStore:
         return replace(response, usage=replace(response.usage, buckets=tuple(readable)))
 
     def _on_event(self, event: object) -> None:
+        """Record what the state machine has changed, and wake whoever is waiting for that."""
         if isinstance(event, TtlClockPaused):
+            # A write was turned away. Its command also emits `DurableKeysTouched`, so the rest can
+            # wait for that event.
             self._expiry.request_clock()
             return
+
         revision = self.state_machine.revision
         if isinstance(event, DurableKeysTouched):
             for name in event.names:
-                self._turns.end(name)
+                self._turns.end(name)  # The key's next update may go ahead.
                 bucket, _, _ = name.partition(SEPARATOR)
                 self._recent.append((revision, bucket, xxh3(name)))
             while len(self._recent) > limits.KV_DURABLE_CHANGES:
@@ -464,6 +487,7 @@ class DurableStore:
             self._recent.clear()
             self._recent_after = revision
             self._restores += 1
+
         self._expiry.applied()
         self._applied.set()
         self._applied = trio.Event()
@@ -486,6 +510,7 @@ class DurableStore:
             )
 
     async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
+        """Serve a read from this node's replica, once `_prepare_read` has settled any expiry."""
         match request:
             case DurableGet(names):
                 entries = []
@@ -501,6 +526,8 @@ class DurableStore:
                 page = self.state_machine.scan(prefix, after, limits.KV_BULK_KEYS)
                 return DurableReadResponse(names=page)
             case EndUpdateTurn(name):
+                # The update wrote nothing, so no command will end its turn. It gets the entry to
+                # check that its earlier read wasn't stale.
                 self._turns.end(name)
                 return DurableReadResponse([self._expiry.entry(name)])
             case GetDurableUsage():
@@ -533,12 +560,14 @@ class DurableStore:
             with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
                 await self._applied.wait()
 
+        # We can only list the changes if `_recent` reaches back to the poll's revision. That
+        # revision may also be ahead of this replica, or from the history before a restore.
         revision = self.state_machine.revision
         polled_epoch, _ = unpack_position(poll.after)
         epoch, _ = unpack_position(revision)
         remembers_all = polled_epoch == epoch and self._recent_after <= poll.after <= revision
         if not remembers_all:
-            return DurableKeyChanges(revision, hashes=None)
+            return DurableKeyChanges(revision, hashes=None)  # Any key may have changed.
 
         buckets = {bucket.encode() for bucket in poll.buckets}
         hashes = []

@@ -118,6 +118,8 @@ class DurableBucket(Bucket[T]):
         return max(0.0, deadline - self._clock.now())
 
     async def _has_keys_in_memory(self, deadline: float) -> bool:
+        """Return whether the ring holds any live key in an in-memory bucket of the same name."""
+
         def scan(after: bytes, core: StoreCore, now: float) -> int:
             return core.scan(self._prefix, after, deadline=deadline, now=now)
 
@@ -129,7 +131,8 @@ class DurableBucket(Bucket[T]):
         after = b""
         while True:
             page = await run(partial(scan, after))
-            # A replica that hasn't received a delete yet still lists the key.
+            # A replica that hasn't received a delete yet still lists the key, so only a quorum
+            # read can tell whether it exists.
             for name in page.names:
                 entry = await run(partial(read, name))
                 if entry is not None and not is_tombstone(entry):
@@ -170,15 +173,18 @@ class DurableBucket(Bucket[T]):
         consistency_one: bool,
         wait: float,
     ) -> Version:
+        """Commit one put, or a delete if `value` is None, and return the key's new version."""
         if version is not None:
             raise RejectedError(
                 f"bucket {self.name!r}: durable buckets do not support the version argument "
                 "because versions are assigned on commit; use if_version for a conditional write"
             )
-        required = None if condition is None else condition.to_bytes(VERSION_SIZE, "big")
+
+        required_version = None if condition is None else condition.to_bytes(VERSION_SIZE, "big")
         with self._span("delete" if value is None else "put"):
             deadline = await self._begin_write(wait)
-            write = DurableWrite(((self._prefix + key, value),), ttl_ms, required)
+            name = self._prefix + key
+            write = DurableWrite(items=((name, value),), ttl=ttl_ms, condition=required_version)
             (new_version,) = await _commit(self._store, write, deadline)
             return new_version
 
@@ -225,6 +231,8 @@ class DurableBucket(Bucket[T]):
     async def _increment(
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
     ) -> int:
+        """Have the state machine add `amount` to a counter, and return the new total."""
+        # An explicit TTL replaces the counter's. The bucket's default only applies if it has none.
         ttl_ms = ttl_to_ms(ttl or self._ttl)
         name = self._prefix + encoded_key
         increment = DurableIncrement(name, amount, ttl_ms, keeps_expiry=ttl is None)
@@ -236,8 +244,9 @@ class DurableBucket(Bucket[T]):
                 if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
                     raise
                 # Raise what `update` would: a sum that can't be encoded is a `TypeError` there.
-                kind = TypeError if error.reason == OVERFLOW else RejectedError
-                raise kind(f"bucket {self.name!r}, key {key!r}: {error}") from None
+                error_class = TypeError if error.reason == OVERFLOW else RejectedError
+                raise error_class(f"bucket {self.name!r}, key {key!r}: {error}") from None
+
             assert isinstance(result, DurableCounted)
             if result.total is not None:
                 return result.total

@@ -52,7 +52,9 @@ class DurableExpiry:
         self._settings = kernel.settings.kv
         self._state_machine = state_machine
         self._estimate = TtlClockEstimate()
+        """What the TTL clock would read now. The clock itself only advances with each command."""
         self._applied_at = self._clock.now()
+        """When the state machine last changed, on this node's own clock."""
         self._synchronized_in: EpochTerm | None = None
         """The last term in which this process committed a reading."""
         self._requested_in: EpochTerm | None = None
@@ -62,6 +64,7 @@ class DurableExpiry:
         self._pause = trio.CancelScope()
         """Cancelled if `_step` must continue before `_paused_until`."""
         self._paused_until = inf
+
         kernel.telemetry.subscribe(LeaderChanged, self._on_leader_changed)
         if not kernel.settings.client:
             kernel.tasks.on_start(self._run)

@@ -223,6 +223,7 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
+        """Advance the clock, remove the keys that have expired, and then apply the command."""
         # Every command advances the clock by the log time that has passed since the previous one.
         # The log times of different epochs can't be compared.
         log_time = stamp.time // 1000
@@ -232,10 +233,11 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         self.revision = pack_position(stamp.epoch, stamp.index)
         self._log_time = log_time
 
+        # A command is turned away if it needs the clock to be running in a term in which it isn't.
         if isinstance(command, (DurableWrite, DurableIncrement)):
             is_accepted = self._may_write(command, stamp)
             if not is_accepted:
-                events.append(TtlClockPaused())
+                events.append(TtlClockPaused())  # This asks the leader to resume the clock.
         else:
             is_accepted = self._apply_to_clock(command, stamp)
 
@@ -253,7 +255,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             if isinstance(command, DurableIncrement):
                 return self._increment(command, touched)
             return DurableWritten(self.revision)
-        finally:  # A command that is rejected has still advanced the clock.
+        finally:
+            # Even a command that raises has advanced the clock, and may have expired some keys.
             events.append(DurableKeysTouched(tuple(touched)))
 
     def _may_write(self, write: DurableWrite | DurableIncrement, stamp: CommandStamp) -> bool:
@@ -312,6 +315,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
 
     def _write(self, write: DurableWrite, touched: list[bytes]) -> Result:
         """Change all of the write's keys or none, and add them to `touched` unless it conflicts."""
+        # Work out each key's new entry, or None to delete it. Nothing is stored until the
+        # conditions and the quota have both been checked.
         changes: dict[bytes, bytes | None] = {}
         for position, (name, value) in enumerate(write.items):
             current = self.get(name)
@@ -322,6 +327,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             if value is None:
                 changes[name] = None
                 continue
+
+            # A TTL of None keeps the current one. For TTLs and expiry times alike, 0 means never.
             remaining_ttl = 0 if current is None else expiry_of(current)
             ttl = remaining_ttl if write.ttl is None else write.ttl
             expiry = min(self.clock.time + ttl, EXPIRY_MAX) if ttl else 0

@@ -385,14 +385,18 @@ class EngineBucket(Bucket[T]):
         consistency_one: bool,
         wait: float,
     ) -> Version:
+        """Send one put, or a delete if `value` is None, and return the key's new version."""
         self._check("kv.write")
-        if version is not None:  # An idempotent retry relies on the ring's ordering of versions.
+        # The argument makes a retry idempotent only because the ring keeps the highest version of
+        # a key. An engine keeps whichever write arrives last.
+        if version is not None:
             raise RejectedError(
                 f"bucket {self.name!r}: the version argument is not supported with an external "
                 "backend; use if_version for a conditional write"
             )
-        required = None if condition is None else condition.to_bytes(VERSION_SIZE)
-        request = self._write_request(((key, value),), ttl_ms, required)
+
+        required_version = None if condition is None else condition.to_bytes(VERSION_SIZE)
+        request = self._write_request(((key, value),), ttl_ms, condition=required_version)
         operation = "delete" if value is None else "put"
         (new_version,) = await self._run(operation, request, wait)
         return version_to_int(new_version)

@@ -169,10 +169,14 @@ class EngineClient:
         kernel.tasks.portal.check_process()
         if self._is_closed:
             raise stopped_error()
-        if request.is_durable and backend.volatility != "":  # None means that it is unverified.
+
+        # `volatility` says how the engine could lose data. It is empty if the engine can't, and
+        # None until a ping has found out.
+        if request.is_durable and backend.volatility != "":
             raise self._volatile_error(request.bucket)
         if backend.evicts and not backend.accepts_eviction and isinstance(request, EngineWrite):
             self._require_evictable(request)
+
         queue = self._scans if isinstance(request, EngineScan) else self._jobs
         if queue.qsize() >= limits.KV_ENGINE_QUEUE_MAX:
             raise OverloadedError(
@@ -188,6 +192,9 @@ class EngineClient:
         else:
             scheduler = path.scheduler
             post = scheduler.call_threadsafe
+
+        # The waiter is settled by the worker or by the timer, whichever is first. A timeout or a
+        # cancellation abandons the job, so that it isn't sent if it is still queued.
         job = _Job(request, scheduler.waiter(), post)
         cancel_timer = scheduler.call_at(scheduler.now() + wait, partial(self._expire, job, wait))
         queue.put(job)

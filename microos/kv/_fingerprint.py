@@ -85,6 +85,8 @@ def _parts(value: Any) -> Iterator[str | bytes]:
     elif type(value).__module__ in _BY_STR:
         yield str(value)
     else:
+        # Any other value is its built-in contents, such as a list's items, plus its attributes. It
+        # needs contents or declared fields, or it may have state that we can't see.
         contents = _contents(value)
         fields = _field_names(value)
         if contents is None and fields is None:
@@ -99,11 +101,12 @@ def _parts(value: Any) -> Iterator[str | bytes]:
 def _contents(value: Any) -> str | bytes | None:
     """Return the state not stored in attributes, or None if the value's class is unsupported."""
     if isinstance(value, str):
+        # Here and below, bypass the value's own methods, which a subclass may have overridden.
         return str.__str__(value)
     if isinstance(value, bytes | bytearray):
         return bytes(memoryview(value))
     if isinstance(value, int):
-        return hex(value)
+        return hex(value)  # Unlike `str`, this has no limit on the number of digits.
     # This must precede `_BY_REPR`, because a datetime is also a date.
     if isinstance(value, datetime | time):
         return _time_contents(value)
@@ -118,6 +121,8 @@ def _contents(value: Any) -> str | bytes | None:
         return hex(value.int)
     if isinstance(value, PurePath):
         return PurePath.__str__(value)
+
+    # Recognize pydantic's models and secrets by their attributes, to avoid importing it.
     if hasattr(value, "__pydantic_fields_set__"):
         # A model instance loaded by an ORM may lack some of these attributes.
         names = ("__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")

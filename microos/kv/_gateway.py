@@ -145,6 +145,7 @@ class StoreGateway:
     # Reads, scans and unconditional writes.
 
     async def _delegate(self, request: DelegateRequest, call: IncomingCall) -> bytes:
+        """Run a client's reads, unconditional writes or scan, and return a result for each."""
         budget_ms = min(request.budget_ms, BUDGET_MAX_MS)
         deadline = self._driver.deadline_after(budget_ms / 1000.0)
         is_batchable = all(isinstance(work, DelegatedGet | DelegatedPut) for work in request.work)
@@ -154,14 +155,17 @@ class StoreGateway:
         first = request.work[0]
         release = self._admit(call, len(request.work))
         try:
+            # A scan's prefix starts with its bucket's name, so an empty one asks for the buckets.
             if isinstance(first, DelegatedScan) and not first.prefix:
                 results = [await self._list_buckets(deadline)]
             else:
+                # A denial becomes that operation's result, and doesn't fail the whole batch.
                 begin = [self._authorize(work, request, deadline) for work in request.work]
                 with on_behalf_of(None):  # From here on, this node acts in its own name.
                     results = await self._driver.execute(begin)
         finally:
             release()
+
         # The revision shows the client that this owner knows of any reset of the slots.
         revision = self._driver.core.ring.revision
         packed = tuple(map(_pack, results))
@@ -186,21 +190,25 @@ class StoreGateway:
     def _starter(
         self, work: DelegatedWork, consistency_one: bool, deadline: float
     ) -> BeginOperation:
-        """Authorize one operation, and return the function that starts it."""
+        """Authorize one operation, and return the function that starts it.
+
+        Slots come from `_require`, which computes them here because the client isn't trusted to.
+        """
         options: dict[str, Any] = {"consistency_one": consistency_one, "deadline": deadline}
         match work:
             case DelegatedGet(name):
                 slot = self._require(name, "kv.read")
                 return lambda core, now: core.get(slot, name, now=now, **options)
             case DelegatedGetMany(names):
-                located = [(self._require(name, "kv.read"), name) for name in names]
-                return lambda core, now: core.get_many(located, now=now, **options)
+                slots_and_names = [(self._require(name, "kv.read"), name) for name in names]
+                return lambda core, now: core.get_many(slots_and_names, now=now, **options)
             case DelegatedPut(name, value, ttl_ms, is_evictable):
                 slot = self._require(name, "kv.write")
                 flags = EVICTABLE if is_evictable else 0
                 options.update(ttl_ms=ttl_ms, version=None, flags=flags)
                 return lambda core, now: core.put(slot, name, value, now=now, **options)
             case DelegatedScan(prefix, after):
+                # A prefix isn't a key and has no slot, so `_require` doesn't apply.
                 bucket = bucket_of(prefix, is_prefix=True)
                 self._access.require("kv.read", bucket)
                 self._require_embedded(bucket)
@@ -214,7 +222,9 @@ class StoreGateway:
         """Authorize a request for a key's coordinator, which the client may ask to be forwarded."""
         core = self._driver.core
         inner = request if isinstance(request, CoordinateRequest) else request.request
-        # A read returns the value, and an increment returns the sum.
+
+        # A request without an entry is an update's read, which returns the value. An increment
+        # returns the sum.
         reveals_value = inner.entry is None or inner.increment is not None
         operations = ("kv.write", "kv.read") if reveals_value else ("kv.write",)
         try:
@@ -222,6 +232,8 @@ class StoreGateway:
         except MicroosError as error:
             return encode(_denial(core, error))
 
+        # Replace the fields that the client isn't trusted with. Then coordinate the request here,
+        # or pass it on to the coordinator that the client has named.
         rebuilt = _rebuild_request(core, inner, slot, call.caller)
         if isinstance(request, CoordinateRequest):
             return await self._submit(rebuilt, call, self._admit(call))
@@ -254,18 +266,21 @@ class StoreGateway:
     async def _watch(self, request: WatchKeysRequest, call: IncomingCall) -> bytes:
         """Add the keys that the client may read to its change stream, and decline the others."""
         core = self._driver.core
+
+        # Permission is per bucket, so first extend the set of buckets that the stream covers.
         old_stream = None if request.is_new else core.change_stream(call.caller)
-        covered = {} if old_stream is None else dict(old_stream.buckets)
+        covered_buckets = {} if old_stream is None else dict(old_stream.buckets)
         bucket_by_name = {name: bucket_of(name) for _, name in request.add}
         for bucket in dict.fromkeys(bucket_by_name.values()):
-            has_room = len(covered) < limits.KV_CLIENT_WATCHED_BUCKETS_MAX
+            has_room = len(covered_buckets) < limits.KV_CLIENT_WATCHED_BUCKETS_MAX
             if has_room and self._may_read([bucket]):
-                covered[bucket] = None
+                covered_buckets[bucket] = None
 
+        # Then accept the keys in those buckets, with slots that we compute instead of the client.
         accepted = []
         declined = []
         for name, bucket in bucket_by_name.items():
-            if bucket in covered:
+            if bucket in covered_buckets:
                 accepted.append((_slot_of(name), name))
             else:
                 declined.append(name)
@@ -274,10 +289,11 @@ class StoreGateway:
             rebuilt = replace(request, **_header(core), add=tuple(accepted))
             response = self._driver.serve(rebuilt, call.caller, do_nothing)
         assert isinstance(response, KeyChangesResponse)
+
         # The request may have opened a new stream. `_poll` authorizes its buckets again each time.
         stream = core.change_stream(call.caller)
         if stream is not None:
-            stream.buckets |= covered
+            stream.buckets |= covered_buckets
         return encode(replace(response, declined=tuple(declined)))
 
     async def _poll(self, request: PollKeysRequest, call: IncomingCall) -> bytes:

@@ -189,17 +189,18 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     ring = core.ring
     store = core.replica.store
     recipients = recipients_of(kernel)
-    keys = count_application_keys(store)
-    slots = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
-    noun = "key" if keys == 1 else "keys"
-    description = f"{keys} {noun} in {slots} slots"
+    key_count = count_application_keys(store)
+    # `foreign` counts the slots that this node no longer owns, but whose data it still stores.
+    slot_count = len(ring.slots_of(core.me)) + core.anti_entropy.foreign
+    noun = "key" if key_count == 1 else "keys"
+    description = f"{key_count} {noun} in {slot_count} slots"
 
-    if slots and not recipients:
+    if slot_count and not recipients:
         # Nobody can take the slots, but the other stopping nodes may still be using the keys.
         working = _still_working(kernel)
         if working:
             return HandoverBacklog(
-                remaining=slots,
+                remaining=slot_count,
                 description=description,
                 has_recipient=False,
                 marker=working,
@@ -208,22 +209,23 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
                 is_in_use=True,
             )
 
-    if not slots and not kernel.log.staying_voters_have_quorum():
+    if not slot_count and not kernel.log.staying_voters_have_quorum():
         # Slot handovers are committed through the Raft log, so nodes that shut down concurrently
         # must stay up to provide a quorum for each other.
         draining = draining_owners(ring, kernel.members.adverts.views())
-        slots = sum(len(ring.slots_of(owner)) for owner in draining)
-        description = f"{slots} slots owned by other nodes that are shutting down"
-    if not slots or _may_skip_handover(kernel, core, recipients, has_keys=keys != 0):
+        slot_count = sum(len(ring.slots_of(owner)) for owner in draining)
+        description = f"{slot_count} slots owned by other nodes that are shutting down"
+
+    if not slot_count or _may_skip_handover(kernel, core, recipients, has_keys=key_count != 0):
         return None
 
     down = [owner for owner in ring.holdings if not core.is_up(owner)]
     return HandoverBacklog(
-        remaining=slots,
+        remaining=slot_count,
         description=description,
         has_recipient=bool(recipients),
-        # Detecting and replacing a dead replica owner counts as progress, even if no data is
-        # transferred.
+        # Any change to the marker counts as progress. That includes detecting and replacing a dead
+        # replica owner, even if no data is transferred.
         marker=(ring.number, len(down), [view.entries_filled for view in recipients]),
         obstacle=_obstacle(kernel, core, recipients, down),
         is_at_risk=store.has_application_data,  # Cached data can be recomputed.

@@ -144,14 +144,18 @@ class BucketScanner:
         """Return the next items, the key to continue after, and whether the scan is complete."""
         if not self._unread.names:
             self._unread = await self._list_page(after)
+
         # An external server returns all keys in a single page, so read the values in batches to
         # bound memory usage.
         batch = self._unread.names[: limits.KV_BULK_KEYS]
         rest = self._unread.names[limits.KV_BULK_KEYS :]
+        # The application gets each key as a string, unless it has asked for bytes.
         yielded_keys: Sequence[str | bytes] = batch
         if self._decode_key is not None:
             yielded_keys = [self._decode_key(key) for key in batch]
 
+        # Take the time before the read, so that no TTL appears to end later than it does. Keys that
+        # have been deleted since they were listed are left out.
         read_at = self._now()
         entries = await self._read_entries(batch)
         items = [
@@ -159,6 +163,7 @@ class BucketScanner:
             for yielded_key, key, entry in zip(yielded_keys, batch, entries, strict=True)
             if entry is not None and not is_tombstone(entry)
         ]
+
         # Advance only now, so that a scan that continues after a failed read skips nothing.
         self._unread = ScanPage(rest, self._unread.is_last)
         last_key = batch[-1] if batch else after
@@ -236,9 +241,12 @@ class KeyWatch(ClosableIterator[S]):
         """Wait until the key's state differs from the last one yielded, and return its entry."""
         rereads = 0
         while not self._is_closed:
-            reported_head = b""
+            # The key's newest known entry header, or empty if the wait didn't provide one.
+            reported_header = b""
             if self._last_entry:  # The first state is yielded without waiting for a change.
-                reported_head = await self._wait_for_newer(self._last_entry)
+                reported_header = await self._wait_for_newer(self._last_entry)
+
+            # A report is only a hint, so read the key. A watch outlasts outages, but not its node.
             try:
                 entry = await self._read()
             except UnavailableError as error:
@@ -246,13 +254,16 @@ class KeyWatch(ClosableIterator[S]):
                     raise
                 await self._sleep(WATCH_RETRY_DELAY)
                 continue
+
+            # An absent key is remembered as a tombstone, because empty means "not read yet".
             self._last_entry = tombstone(NO_VERSION) if entry is None else entry
             state = watched_state(entry)
             if state != self._yielded:
                 self._yielded = state
                 return entry
+
             # Back off if a replica reported a newer write that hasn't reached a quorum yet.
-            if reported_head and is_newer(reported_head, self._last_entry[:HEADER_SIZE]):
+            if reported_header and is_newer(reported_header, self._last_entry[:HEADER_SIZE]):
                 await self._sleep(REREAD_BACKOFF.delay(rereads))
                 rereads += 1
         raise StopAsyncIteration

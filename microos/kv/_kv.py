@@ -188,6 +188,7 @@ class Kv(Handle):
         durable: bool,
         near_cache: bool,
     ) -> Bucket[Any]:
+        """Check that the arguments of `bucket` can be combined, and create a new handle."""
         if durable and evict:
             raise ValueError(
                 f"bucket {name!r}: durable=True cannot be combined with evict=True because "
@@ -195,13 +196,14 @@ class Kv(Handle):
             )
         require_bool("near_cache", near_cache)
         if near_cache and (durable or consistency == "one"):
-            other = "durable=True" if durable else "consistency='one'"
+            conflicting = "durable=True" if durable else "consistency='one'"
             raise ValueError(
-                f"bucket {name!r}: near_cache=True cannot be combined with {other} because a "
+                f"bucket {name!r}: near_cache=True cannot be combined with {conflicting} because a "
                 "quorum of in-memory replicas must confirm each cached value; omit one of the two"
             )
-        options = BucketOptions(name, type, ttl, consistency, self._timeout)
-        return self._buckets.open(options, durable, evict, near_cache)
+
+        options = BucketOptions(name, type, ttl=ttl, consistency=consistency, timeout=self._timeout)
+        return self._buckets.open(options, durable=durable, evict=evict, near_cache=near_cache)
 
     @any_thread
     def existing_bucket(self, name: str, type: Any = Any) -> Bucket[Any]:
@@ -312,10 +314,14 @@ class Kv(Handle):
         self._kernel.access.require_scope("ring.force_remove", "microos:ring:write")
         wait = self._resolve_timeout(timeout)
         members = self._kernel.members.all()
-        holdings = self._kernel.ring.current()[0].holdings
+        ring, _ = self._kernel.ring.current()
+        holdings = ring.holdings
+
         # A name can stand for several IDs, because a new node may reuse that of a former one.
         named = [member for member in members if node in (member.name, member.node_id)]
         if any(member.state in (MemberState.ALIVE, MemberState.SUSPECT) for member in named):
+            # The operator may have meant a dead predecessor, so offer the IDs of the owners that
+            # are no longer members.
             member_ids = {member.node_id for member in members}
             former_ids = {owner.node_id for owner in holdings} - member_ids
             advice = "stop the node first"
@@ -331,6 +337,7 @@ class Kv(Handle):
                 f"node {node!r} owns no slots, so there is nothing to remove; run `microos ring "
                 "show` to list the slot owners"
             )
+
         command = DecommissionOwners(owners)
         result = await self._kernel.log.execute(OwnershipStateMachine, command, timeout=wait)
         return result.count
@@ -345,6 +352,7 @@ class Kv(Handle):
         ring = core.ring
         store = core.replica.store
         owned_slots = ring.slots_of(core.me)
+        # A slot that is migrating has two replica sets, the old one and the new one.
         joint_slots = [slot for slot in owned_slots if len(ring.replica_sets[slot]) == 2]
         return KvStatistics(
             ring_epoch=ring.number,

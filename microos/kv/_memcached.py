@@ -126,16 +126,19 @@ class MemcachedBackend(BucketBackend):
     @contextmanager
     def _connected(self) -> Iterator[Any]:
         """Borrow a client that has a live connection."""
+        # Threads share the pool, so checking for an idle client before popping would be a race.
         try:
             client = self._idle.pop()
         except IndexError:
             timeouts = {"timeout": self._timeout, "connect_timeout": self._timeout}
             client = Client(self._address, no_delay=True, default_noreply=False, **timeouts)
+
         try:
+            # An idle connection has nothing to read, unless the server has closed it.
             if client.sock is not None:
                 poll = select.poll()
                 poll.register(client.sock, select.POLLIN)
-                if poll.poll(0):  # The server has closed the connection.
+                if poll.poll(0):
                     client.close()
             if client.sock is None:
                 client.version()  # Connect now, so that a failure isn't taken for a lost write.
@@ -144,7 +147,7 @@ class MemcachedBackend(BucketBackend):
             client.close()  # Responses may still be on their way.
             raise
         finally:
-            self._idle.append(client)
+            self._idle.append(client)  # A closed client reconnects when it is next borrowed.
 
     def close(self) -> None:
         with suppress(IndexError):
@@ -152,6 +155,8 @@ class MemcachedBackend(BucketBackend):
                 self._idle.pop().close()
 
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
+        """Run reads (given as names) and writes, and return a result or an error for each."""
+        # Group the operations by key, leaving out the writes that are too large.
         batch = _MemcachedBatch(operations)
         for index, operation in enumerate(operations):
             name = _name_of(operation)
@@ -163,6 +168,8 @@ class MemcachedBackend(BucketBackend):
                     f"the value exceeds memcached's item size limit of {self._item_max} bytes; "
                     "start the server with `-I 2m`"
                 )
+
+        # A key stays pending if another client changes it between our read and our write.
         try:
             with self._connected() as client:
                 for _ in range(CAS_ATTEMPTS_MAX):
@@ -172,7 +179,7 @@ class MemcachedBackend(BucketBackend):
         except (MemcacheError, OSError) as error:
             batch.fail_pending(partial(connection_error, "memcached", error))
         else:
-            batch.fail_pending(_contended_error)
+            batch.fail_pending(_contended_error)  # Any key that is left has lost every attempt.
         return batch.results
 
     def scan(self, prefix: bytes) -> Iterator[Sequence[bytes]]:
@@ -206,6 +213,8 @@ class MemcachedBackend(BucketBackend):
             # Walking the hash table finds every item, whereas `all` misses those that are in use.
             request = b"lru_crawler metadump hash\r\n"
             connection.sendall(request)
+
+            # The response has a line for each item, such as `key=NAME exp=...`, and then `END`.
             keys: list[bytes] = []
             for line in lines:
                 if line.startswith(b"key="):
@@ -215,7 +224,9 @@ class MemcachedBackend(BucketBackend):
                         yield keys
                         keys = []
                 elif line.startswith(b"BUSY"):
-                    yield []  # The caller may have given up.
+                    # The server's only crawler is in use, so ask again. The empty batch gives the
+                    # caller a chance to stop if it has given up.
+                    yield []
                     time.sleep(CRAWLER_RETRY_DELAY)
                     connection.sendall(request)
                 elif line.startswith(b"END"):
@@ -251,6 +262,7 @@ class _MemcachedBatch:
         Args:
             evicts: Whether the server evicts items when it is full, instead of failing writes.
         """
+        # A "blind" operation is a write that doesn't depend on the old value.
         keys_to_read = {
             key: None
             for key, indexes in self.pending.items()
@@ -259,6 +271,8 @@ class _MemcachedBatch:
         items = client.gets_many(keys_to_read)
         now = _now_ms()
 
+        # Apply the operations in memory, so that each key needs at most one command. The results
+        # are provisional until that command has succeeded.
         commands: dict[bytes, bytes] = {}
         for key, indexes in list(self.pending.items()):
             item, cas_token = items.get(key, (None, None))
@@ -279,7 +293,13 @@ class _MemcachedBatch:
     def _store_command(
         self, key: bytes, entry: bytes | None, now: int, cas_token: bytes | None, was_read: bool
     ) -> bytes:
-        """Return a command that stores `entry`, unless the key has changed since it was read."""
+        """Return a command that stores `entry`, unless the key has changed since it was read.
+
+        Args:
+            entry: The new entry, or None to delete the key.
+            now: The Unix time in milliseconds.
+            cas_token: The token that the read returned, or None if there was no item or no read.
+        """
         if entry is None:
             # There is no conditional delete, so write a tombstone that expires immediately.
             expiration = -1
@@ -287,11 +307,14 @@ class _MemcachedBatch:
         else:
             expiration = _expiration_time(expiry_of(entry))
             data = from_wire(entry, now)
+
+        # A scan can't recover the name from a hashed key, so the item has to carry it.
         if _is_hashed(key):
             first_index = self.pending[key][0]
             name = _name_of(self._operations[first_index])
             data = len(name).to_bytes(NAME_LENGTH_SIZE) + name + data
 
+        # The syntax is `VERB KEY FLAGS EXPIRATION LENGTH [TOKEN]`, and we use no flags.
         arguments = b"%b 0 %d %d" % (key, expiration, len(data))
         if cas_token:
             return b"cas %b %b\r\n%b\r\n" % (arguments, cas_token, data)
@@ -304,11 +327,15 @@ class _MemcachedBatch:
         """Pipeline the writes. A key stays pending only if the condition of its write fails."""
         self._unanswered.update(commands)  # Even a `sendall` that fails may deliver some of them.
         connection.sendall(b"".join(commands.values()))
+
+        # The server responds with one line per command, in order.
         with connection.makefile("rb") as lines:
             for key in commands:
                 line = lines.readline()
                 if not line.endswith(b"\n"):
                     raise ConnectionResetError("the server closed the connection")
+
+                # NOT_FOUND is a success for a plain delete, but means that a `cas` has lost.
                 is_conditional = key in read_keys
                 was_already_deleted = line == b"NOT_FOUND\r\n" and not is_conditional
                 must_retry = line in WRITE_CONDITION_FAILED and is_conditional
@@ -344,12 +371,17 @@ def _is_blind(operation: BackendOperation, evicts: bool) -> bool:
 
 
 def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | None, BackendResult]:
-    """Return a key's new entry, in wire format, and the operation's result."""
-    if isinstance(operation, bytes):
+    """Return a key's new entry, in wire format, and the operation's result.
+
+    An entry of None means that the key is absent. The result is the entry for a read, the encoded
+    sum for an increment, and the new version or a conflict for any other write.
+    """
+    if isinstance(operation, bytes):  # A read.
         return entry, entry
+
     value = operation.value
     result = operation.version
-    if operation.amount is not None:
+    if operation.amount is not None:  # An increment.
         count = 0 if entry is None else _counter_of(entry)
         if count is None:
             return entry, None  # The bucket falls back to an update.
@@ -357,9 +389,10 @@ def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | No
     elif operation.condition is not None and operation.condition != version_of(entry):
         expected = version_to_int(operation.condition)
         return entry, conflict(expected, version_to_int(version_of(entry)))
-    if value is None:
+    if value is None:  # A delete.
         return None, result
 
+    # A TTL of None always keeps the current expiry. `keeps_expiry` only does so if there is one.
     ttl_ms = operation.ttl_ms
     remaining_ms = 0 if entry is None else expiry_of(entry)
     if ttl_ms is None or (operation.keeps_expiry and remaining_ms):

@@ -56,9 +56,11 @@ class BucketMove:
         return not page.names
 
     async def _move_batch(self) -> bool:
+        """Move the next keys concurrently, or return False if there are none left."""
         batch = await self._next_batch()
         if not batch:
             return False
+
         keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.
         failures: list[MicroosError] = []
 
@@ -67,9 +69,11 @@ class BucketMove:
                 for key in keys:
                     outcome = await self._move_key(key)
                     self.outcomes[outcome] += 1
-            except UncertainError as error:  # Its own advice, to read the key, doesn't apply.
+            except UncertainError as error:
+                # Its own advice, to read the key, doesn't apply to a move.
                 advice = "the move is incomplete because a write wasn't confirmed; run it again"
-                # It takes precedence over errors that would deny any effect.
+                # Only the first failure is raised, and any other kind would claim that nothing
+                # was written.
                 failures.insert(0, UncertainError(advice, reason=error.reason))
             except MicroosError as error:
                 failures.append(error)

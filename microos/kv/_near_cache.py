@@ -97,9 +97,11 @@ class NearCache:
         self._kernel = kernel
         self._watches = watches
         self._update_soon = kernel.tasks.portal.marshal(self._update_watches)
+        """Schedules `_update_watches` in the node's thread, from any thread."""
         self.timer = kernel.runtime.clock.timer
         self.staleness = kernel.settings.kv.near_cache_staleness
         self._size_max = kernel.settings.kv.near_cache_memory
+
         self._records: OrderedDict[bytes, NearRecord] = OrderedDict()
         """The records by storage name, least recently used first."""
         self._size = 0
@@ -107,7 +109,9 @@ class NearCache:
         """The names whose watches the node's thread has yet to start, stop or consult."""
         self._is_update_pending = False
         self._watched: set[bytes] = set()
-        self._ring = kernel.ring.current()[0]
+        """The names that this cache has acquired from `KeyWatches`."""
+        self._ring, _ = kernel.ring.current()
+        """The ring as of its last change, to tell which slots the next change moves."""
         self.is_enabled = False
         """Whether any bucket reads through this cache. If none does, writes needn't invalidate."""
 
@@ -117,11 +121,11 @@ class NearCache:
 
         self.hits = metric(Counter, "hits", "Reads served from the near cache.", "bucket")
         self.misses = metric(Counter, "misses", "Reads that missed the near cache.", "bucket")
-        dropped = (
+        drops_help = (
             "Entries dropped from the near cache: `invalidated` by a write, `evicted` for lack of "
             "memory, or left `unconfirmed` by a lost connection or a ring change."
         )
-        self._dropped = metric(Counter, "drops", dropped, "reason")
+        self._dropped = metric(Counter, "drops", drops_help, "reason")
         self._declined = metric(Counter, "declined", "Keys that an owner had no room to watch.")
         self._entries = metric(Gauge, "entries", "Keys in the near cache.")
         self._bytes = metric(Gauge, "bytes", "Memory used by the near cache.")

@@ -82,9 +82,12 @@ class PathStore(StoreCoordinator):
         self._status = status
 
         core = self._core
-        # The node publishes another `create_core` whenever it replaces its own core.
+        # The node publishes another `create_core` whenever it replaces its own core, which it does
+        # when the cluster's history is replaced. This path then has to start over as well.
         if core is None or previous is None or status.create_core is not previous.create_core:
             self._fail_all(HISTORY_REPLACED)
+            # Continue the old core's numbering and the process's clock, so that neither request IDs
+            # nor timestamps go back.
             last_operation = 0 if core is None else core.last_operation
             core = self._core = status.create_core(self._me, last_operation, status.replica)
             self._advance_clock(core, self._driver.latest_timestamp())

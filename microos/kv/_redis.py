@@ -191,12 +191,16 @@ class _RedisBatch:
             if index in self.redirects:
                 next(remaining)  # Skip the reply to ASKING.
             reply = self.replies[index] = next(remaining)
+
             if isinstance(reply, NoScriptError):
+                # The server doesn't have the script, so send its text instead of its digest.
                 # EVAL also makes the server cache the script, for the next EVALSHA.
                 _, digest, *arguments = self._commands[index]
                 self._commands[index] = (b"EVAL", _SCRIPTS[digest], *arguments)
                 not_run.append(index)
             elif isinstance(reply, AskError):  # `MovedError` is a subclass.
+                # Another server has the key. MOVED is permanent and corrects the slot map, whereas
+                # ASK only applies to this command. An empty host stands for the responding one.
                 own_host, _ = server
                 target = (reply.host or own_host, reply.port)
                 if isinstance(reply, MovedError) and slots is not None:
@@ -222,22 +226,26 @@ class RedisBackend(BucketBackend):
     )
 
     def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
+        # Take out the options that we handle ourselves. The rest go to each connection.
         options = _parse_options(url)
         self._is_declared_durable = _pop_flag(options, "durable")
         self.accepts_eviction = _pop_flag(options, "evict")
         host = options.pop("host", "localhost")
         port = options.pop("port", 6379)
         if options.pop("connection_class", None) is redis.SSLConnection:
-            options["url_host"] = host
+            options["url_host"] = host  # This makes the pools create TLS connections.
         self._prefix: bytes = options.pop("prefix", default_prefix).encode()
         self._seeds = [(host, port), *map(_parse_address, options.pop("seed"))]
         timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
         self._options = {**options, **timeouts, "protocol": 2}
+
+        # Creating a connection doesn't open it, but does validate the options.
         self._pools = {seed: _RedisPool(seed, self._options) for seed in self._seeds}
         try:
             self._pools[host, port].create_connection()
         except (TypeError, redis.RedisError):  # An `ssl_*` option is invalid, or TLS is off.
             raise ValueError from None
+
         self._source = self._seeds[0]
         """The first server to ask for the topology."""
         self._slots: list[Address] | None = None
@@ -245,6 +253,7 @@ class RedisBackend(BucketBackend):
         self._role_check = ("EVAL", READ, 1, self._prefix)
         """Fails on a standalone replica. No bucket has a key that consists of the prefix alone."""
         self.volatility: str | None = None
+        """How the engine could lose data: empty if it can't, or None until a ping has succeeded."""
         self.evicts = False
 
     # Keys.
@@ -270,11 +279,15 @@ class RedisBackend(BucketBackend):
         return list(map(_result, operations, batch.replies))
 
     def _command(self, operation: BackendOperation) -> Command:
-        if isinstance(operation, bytes):
+        """Translate an operation. A script's arguments are its digest, 1 key, and then its ARGV."""
+        if isinstance(operation, bytes):  # A read.
             return b"EVALSHA", _READ, b"1", self._prefix + operation
+
         key = self._prefix + operation.name
         ttl_ms = operation.ttl_ms
+        # `WRITE_IF` takes empty data for a delete.
         data = b"" if operation.value is None else operation.version + operation.value
+        # These are options of SET. A TTL of None keeps the current expiry, and 0 means none.
         expiry: Command = ()
         if ttl_ms is None:
             expiry = (b"KEEPTTL",)
@@ -337,7 +350,8 @@ class RedisBackend(BucketBackend):
         for address, commands in pipelines.items():
             pool = self._pool_of(address)
             try:
-                # A batch that waited for a hung node would also fail on the other shards.
+                # In a cluster, skip a server that is known to hang. Waiting for it would make the
+                # commands for the other shards time out too.
                 if self._slots is not None:
                     pool.require_responsive()
                 connection = pool.acquire()
@@ -346,6 +360,7 @@ class RedisBackend(BucketBackend):
                 continue
             connection.send_pipeline(commands)
             sent.append((pool, connection, len(commands)))
+
         # Receive only once everything has been sent, so that the servers work in parallel.
         for pool, connection, count in sent:
             replies[pool.address] = connection.receive_pipeline(count)
@@ -364,11 +379,13 @@ class RedisBackend(BucketBackend):
     # Topology and configuration.
 
     def ping(self) -> None:
+        """Check that every primary is usable, and update `volatility` and `evicts`."""
         is_first = self.volatility is None  # No ping has succeeded yet.
         if is_first:
             _check_tls_files(self._options)
         if self._slots is None:  # In a cluster, a replaced primary stops serving by itself.
             self._pool_of(self._seeds[0]).follow_host_name()
+
         reports = []
         try:
             for address in self._discover():
@@ -379,6 +396,7 @@ class RedisBackend(BucketBackend):
         except redis.RedisError as error:
             self._change_source()
             raise self._ping_error(error) from None
+
         self.evicts = any(report.evicts for report in reports)
         if self._is_declared_durable:
             self.volatility = ""
@@ -401,6 +419,7 @@ class RedisBackend(BucketBackend):
 
     def _check_permissions(self, address: Address) -> None:
         """Try each command without changing anything. Nodes check the ACL before they redirect."""
+        # No bucket has a key that consists of the prefix alone, and these commands don't create it.
         key = self._prefix
         commands: list[Command] = [
             ("EVALSHA", _READ, 1, key),
@@ -414,6 +433,7 @@ class RedisBackend(BucketBackend):
         ]
         if self._slots is not None:
             commands += [("ASKING",), ("GET", key)]  # ASKING applies to the next command.
+
         for reply in self._exchange({address: commands})[address]:
             if isinstance(reply, NoPermissionError):
                 raise reply
@@ -474,10 +494,14 @@ class RedisBackend(BucketBackend):
         reply = self._ask(address, "INFO")
         if _is_denied(reply):
             return _PrimaryReport("its configuration can't be verified, because INFO is disabled")
+
+        # The reply has a `name:value` line for each property.
         info = dict(re.findall(r"(?m)^(\w+):(.*)\r", _checked(reply).decode()))
         if info.get("role") == "slave":
             host, port = address
             raise ReadOnlyError(f"{host}:{port} is a replica, not a primary")
+
+        # Only one problem is reported. Eviction has to come first, because it also sets `evicts`.
         has_memory_limit = info.get("maxmemory", "0") != "0"
         if has_memory_limit and info.get("maxmemory_policy") != "noeviction":
             return _PrimaryReport("it evicts keys; set `maxmemory-policy noeviction`", evicts=True)

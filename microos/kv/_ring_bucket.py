@@ -100,19 +100,21 @@ class RingBucket(Bucket[T]):
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> list[Any]:
         """Read keys in batches, then reread individually any whose result was inconclusive."""
-        names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
+        slots_and_names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
         deadline = self._driver.deadline_after(wait)
 
         def read_group(start: int, core: StoreCore, now: float) -> int:
-            group = names[start : start + limits.KV_BATCH_MAX]
+            group = slots_and_names[start : start + limits.KV_BATCH_MAX]
             return core.get_many(group, consistency_one=consistency_one, deadline=deadline, now=now)
 
-        starts = range(0, len(names), limits.KV_BATCH_MAX)
+        starts = range(0, len(slots_and_names), limits.KV_BATCH_MAX)
         group_reads = [partial(read_group, start) for start in starts]
         entries: list[Any] = []
         for group_entries in await self._run_all(group_reads, consistency_one, deadline):
             entries += group_entries
 
+        # A group leaves a key undecided if there is any doubt about it. A single read can resolve
+        # that, with a Paxos round if necessary, and gets a timeout of its own.
         undecided = [index for index, entry in enumerate(entries) if entry is UNDECIDED]
         if undecided:
             reread_deadline = self._driver.deadline_after(wait)
@@ -161,6 +163,7 @@ class RingBucket(Bucket[T]):
         consistency_one: bool,
         wait: float,
     ) -> Version:
+        """Run one put, or a delete if `value` is None, and return the key's new version."""
         self._check("kv.write")
         deadline = self._driver.deadline_after(wait)
         if condition is None:
@@ -188,12 +191,20 @@ class RingBucket(Bucket[T]):
     async def _write_all(
         self, values: Sequence[BulkWrite], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
+        """Write one batch after another, and return each key's new version or error, in order."""
         self._check("kv.write")
         results: list[Any] = []
         for batch, size in batches(values, limits.KV_BULK_BYTES):
-            deadline = self._driver.deadline_after(wait)
+            deadline = self._driver.deadline_after(wait)  # The timeout applies to each batch.
             begin = [
-                self._write_starter(key, value, ttl_ms, None, consistency_one, deadline)
+                self._write_starter(
+                    key,
+                    value,
+                    ttl_ms,
+                    version=None,
+                    consistency_one=consistency_one,
+                    deadline=deadline,
+                )
                 for key, value in batch
             ]
             try:
@@ -205,9 +216,11 @@ class RingBucket(Bucket[T]):
                     size,
                     consistency_one=consistency_one,
                 )
-            except MicroosError as error:  # It says nothing about the earlier batches.
+            except MicroosError as error:
+                # Raising it would hide that the earlier batches may have been written.
                 results += [error] * len(batch)
             finally:
+                # Even a failed or cancelled write may have taken effect.
                 self._invalidate(key for key, _ in batch)
         return results
 
@@ -220,6 +233,7 @@ class RingBucket(Bucket[T]):
         consistency_one: bool,
         deadline: float,
     ) -> BeginOperation:
+        """Return the function that starts an unconditional write on whichever core runs it."""
         slot = slot_of(self._seed, key)
         name = self._prefix + key
 
@@ -266,6 +280,10 @@ class RingBucket(Bucket[T]):
         wait: float,
         run: Executor,
     ) -> None:
+        """Atomically replace a key's entry with `change(entry)`, which `run` executes.
+
+        This goes through the update combiner, which lets concurrent updates of a key share a write.
+        """
         self._check("kv.write")
         self._check("kv.read")
         slot = slot_of(self._seed, key)
@@ -280,10 +298,11 @@ class RingBucket(Bucket[T]):
             await driver.updates.update(store.scheduler, name, target, change, time_left, run=run)
 
         try:
-            # A thread that ran the application's function itself couldn't give up at the deadline.
+            # Unless `change` runs inline, the update needs an event loop: a thread that ran the
+            # application's function itself couldn't give up at the deadline.
             await driver.run_on_path(update, needs_loop=run is not run_inline)
         finally:
-            self._invalidate((key,))
+            self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
 
     def _can_increment(self, amount: int) -> bool:
         # The coordinator doesn't know the bucket's type, so it can't enforce any constraints.
@@ -293,10 +312,13 @@ class RingBucket(Bucket[T]):
     async def _increment(
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
     ) -> int:
+        """Have the key's coordinator add `amount` to a counter, and return the new total."""
         self._check("kv.write")
-        self._check("kv.read")
+        self._check("kv.read")  # The total reveals the value.
+
         slot = slot_of(self._seed, encoded_key)
         name = self._prefix + encoded_key
+        # An explicit TTL replaces the counter's. The bucket's default only applies if it has none.
         ttl_ms = ttl_to_ms(ttl or self._ttl)
         increment = Increment(
             amount, ttl_ms, keeps_expiry=ttl is None, is_evictable=self._flags == EVICTABLE
@@ -312,8 +334,8 @@ class RingBucket(Bucket[T]):
             if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
                 raise
             # Raise what `update` would: a sum that can't be encoded is a `TypeError` there.
-            kind = TypeError if error.reason == OVERFLOW else RejectedError
-            raise kind(f"bucket {self.name!r}, key {key!r}: {error}") from None
+            error_class = TypeError if error.reason == OVERFLOW else RejectedError
+            raise error_class(f"bucket {self.name!r}, key {key!r}: {error}") from None
         except UncertainError as error:
             raise UncertainError(
                 f"bucket {self.name!r}, key {key!r}: the increment was sent but not confirmed, so "

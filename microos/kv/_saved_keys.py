@@ -122,12 +122,14 @@ class SavedKeys:
                 await self._restore_ended.wait()
 
     async def _restore(self) -> None:
+        """Load the previous run's keys and take over the ring, or let the ring start empty."""
         kernel = self._kernel
         await kernel.readiness.wait_ready()  # Only then is the ring known to be the latest.
         try:
             merge = await self._load()
             await self._take_over_ring(merge)
         except (UnusableReplicasError, StorageError) as error:
+            # The leader holds the slots for us until we withdraw the announcement.
             kernel.members.adverts.withdraw_saved_keys()
             log_event(
                 kernel.telemetry.emit,
@@ -177,17 +179,22 @@ class SavedKeys:
         """Become the only owner of every slot, with the merged store."""
         kernel = self._kernel
         replica = self._driver.core.replica
+        # New writes must get later timestamps than the restored ones. The replica switches to the
+        # restored store once the ring names this process as its restorer.
         replica.stamps.observe(merge.stamp, self._clock.now())
         replica.restored = merge.store
         if not kernel.settings.ring.participate:
             # This node has taken over the directory, and passes the keys on to the workers.
             self._driver.hand_over_on_stop()
+
+        # Submit the command until the ring does name this process, which ends `is_restoring`.
         while kernel.ring.is_restoring:
-            ring = kernel.ring.current()[0]
+            ring, _ = kernel.ring.current()
             # If a slot has other owners by now, they may hold writes that the files lack.
             if any(ring.current(slot) != merge.ring.current(slot) for slot in range(SLOTS)):
                 replica.restored = None
                 raise UnusableReplicasError("other nodes have taken over the ring")
+
             views = kernel.members.adverts.views()
             member = next(view.as_member() for view in views if view.node_id == kernel.node_id)
             command = RestoreRing(member, ring.revision)

@@ -40,11 +40,12 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
         return entry
 
     async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
+        """Store the entry `after`, unless the key has changed since `before` was read."""
         assert after is not None
         value = value_of(after)
         ttl_ms = expiry_of(after)
         if before is None or is_tombstone(before):
-            condition = Version(0)
+            condition = Version(0)  # The key must still be absent.
             keeps_expiry = False
         else:
             condition = version_to_int(visible_version_of(before))
@@ -65,7 +66,8 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
                 flags=self.flags,
             )
 
-        await self.run(begin, deadline, len(value))
+        size = len(value)
+        await self.run(begin, deadline, size)
 
     async def confirm(self, before: bytes | None, deadline: float) -> None:
         """Do nothing, because `read` is never stale."""

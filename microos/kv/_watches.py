@@ -150,13 +150,16 @@ class KeyWatches:
         key = self.acquire(slot, name)
         try:
             if is_new:
-                self.flush()
+                self.flush()  # Ask the owners to start reporting this key.
+
             while not self._is_closed:
-                for head in key.heads.values():
-                    if head is not None and is_newer(head, known):
-                        return head
-                # A replica with no entry for the key is either lagging or has already
-                # garbage-collected the tombstone.
+                for header in key.heads.values():
+                    if header is not None and is_newer(header, known):
+                        return header
+
+                # Wait for the next report, but only briefly if a change could go unreported. That
+                # is so if an owner has declined to watch the key, or if one has no entry for it:
+                # that owner is either lagging or has already garbage-collected the tombstone.
                 may_be_deleted = None in key.heads.values() and not is_tombstone(known)
                 is_unsure = may_be_deleted or key.unwatched_at is not None
                 until = self._clock.now() + REREAD_INTERVAL if is_unsure else inf
@@ -238,6 +241,8 @@ class KeyWatches:
         new: tuple[ReplicaOwner, ...],
     ) -> None:
         """Move a key from the `old` owners' streams to the `new` ones'. `flush` tells them."""
+        # Forget what the departing owners have reported. A name that is in `unsent` but not in
+        # `names` is sent as a removal.
         for owner in old:
             if owner in new:
                 continue
@@ -248,13 +253,14 @@ class KeyWatches:
             key.leases.pop(owner, None)
             if key.unwatched_at == owner:
                 key.unwatched_at = None
+
         for owner in new:
             if owner in old:
                 continue
             if owner not in self._streams:
                 self._streams[owner] = _OwnerStream(owner)
             stream = self._streams[owner]
-            stream.names[name] = inf
+            stream.names[name] = inf  # The owner hasn't been told yet.
             stream.unsent[name] = None
 
     def _unwatch(self, name: bytes) -> None:
@@ -292,12 +298,12 @@ class KeyWatches:
     def _flush(self, stream: _OwnerStream) -> None:
         """Send the next batch of added and removed keys to an owner."""
         if self._streams.get(stream.owner) is not stream:
-            return
+            return  # A timer or a response has outlived its stream.
         if not stream.names:
             del self._streams[stream.owner]  # The remote watch expires once polling stops.
             return
         if stream.is_busy or not stream.unsent:
-            return
+            return  # A busy stream is flushed again after its response or its backoff.
 
         add = []
         remove = []
@@ -309,13 +315,17 @@ class KeyWatches:
                 remove.append(name)
 
         stream.is_busy = True
-        is_new = not stream.number
+        is_new = stream.number == 0  # This request opens the stream, or reopens it.
         if is_new:
             self._last_number += 1
             stream.number = self._last_number
+
+        # Note which request adds each key, so that `_on_poll_response` can tell whether a report
+        # was made after the owner had processed it.
         stream.updates += 1
         for _, name in add:
             stream.names[name] = stream.updates
+
         request = WatchKeysRequest(
             *self._header(stream),
             stream=stream.number,
@@ -362,15 +372,18 @@ class KeyWatches:
     ) -> None:
         """Record the reported headers, renew the lease if they are complete, and poll again."""
         stream.failures = 0
-        for name, head in response.heads:
+        for name, header in response.heads:
             if name in stream.names:
                 key = self._keys[name]
-                key.heads[stream.owner] = head
-                # An earlier report may predate the key's removal from the stream.
+                key.heads[stream.owner] = header
+                # The lease only covers the key once the owner has processed the request that last
+                # added it. An earlier report may predate the key's removal from the stream.
                 if response.updates >= stream.names[name]:
                     key.leases[stream.owner] = stream.lease
                 key.reported.unpark_all()
+
         if self.cache is not None:
+            # Remember these now, because revalidating calls back into this class.
             lease = stream.lease
             number = stream.number
             # Revalidate first, because other threads rely on the lease as soon as it is renewed.

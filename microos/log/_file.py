@@ -56,16 +56,20 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
             if self._is_regular:
                 fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
+            # Another process holds the lock. Nobody rotates away the per-process files of those
+            # that have exited, so this is also the time to clean them up.
             stream.close()
             own_path = self._path.with_stem(f"{self._path.stem}.{os.getpid()}")
             stream = _open_for_appending(own_path)
             self._remove_stale_files()
+
         self.baseFilename = os.fspath(stream.name)
         status = os.fstat(stream.fileno())
         # `reopenIfNeeded` compares these with the path, to notice that the file has been moved.
         self.dev = status.st_dev
         self.ino = status.st_ino
         if self._is_regular:
+            # Count the age from the file's first line, so that a restart doesn't reset it.
             self._rotate_at = _first_timestamp(self.baseFilename) + self._age_max
             self._rotate_above = self.maxBytes
         return stream

@@ -179,8 +179,10 @@ class EcsFormatter(logging.Formatter):
         if second != self._second:  # Format the time only once per second, for speed.
             self._second = second
             self._time = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
-        # Other text may contain lone surrogates, which the JSON encoder rejects.
+
+        # Non-ASCII text may contain lone surrogates, which the JSON encoder rejects.
         message = event.text if event.text.isascii() else safe_str(event.text)
+        # Later keys win, so the constant fields override the names of the service and the node.
         line: dict[str, Any] = {
             "@timestamp": f"{self._time}.{int(record.msecs):03}Z",
             "log.level": record.levelname.lower(),
@@ -196,11 +198,12 @@ class EcsFormatter(logging.Formatter):
             line["log.origin.file.name"] = record.filename
             line["log.origin.file.line"] = record.lineno
             line["log.origin.function"] = record.funcName
-        trace, span = ids_of(record)
-        if trace:
-            line["trace.id"] = trace
-            line["span.id"] = span
+        trace_id, span_id = ids_of(record)
+        if trace_id:
+            line["trace.id"] = trace_id
+            line["span.id"] = span_id
 
+        # The record's own fields become labels. Nearly all have a name that can be used as it is.
         for key, value in event.fields.items():
             if type(key) is str and key.isidentifier():
                 name = f"labels.{key}"
@@ -208,13 +211,14 @@ class EcsFormatter(logging.Formatter):
                 name = _label_name(key, event.fields, line)
             line[name] = _to_label(value)
 
+        # Outside an `except` block, `exc_info=True` results in a tuple of three Nones.
         if record.exc_info and record.exc_info[0] is not None:
             error_type, error = record.exc_info[:2]
             line["error.type"] = error_type.__name__
             line["error.message"] = redact_pydantic_input(safe_str(error))
-        traces = tracebacks_of(record)
-        if traces:
-            line["error.stack_trace"] = safe_str("\n".join(traces))
+        tracebacks = tracebacks_of(record)
+        if tracebacks:
+            line["error.stack_trace"] = safe_str("\n".join(tracebacks))
         return _encode_line(line)
 
 

@@ -146,12 +146,15 @@ class FastLogRecord(logging.LogRecord):
         event: StructuredMessage,
         error: ExceptionInfo | None,
     ) -> None:
+        # This sets the same attributes as `LogRecord.__init__`, which it doesn't call. One saving
+        # is that `call_site` has already split up the source path.
         now = time()
         self.name = name
         self.msg = event
         self.args = ()
         self.levelno = level
         self.levelname = logging.getLevelName(level)
+
         self.pathname = call_site.path
         self.filename = call_site.file
         self.module = call_site.module
@@ -159,13 +162,19 @@ class FastLogRecord(logging.LogRecord):
         self.funcName = call_site.function
         self.exc_info = error
         self.exc_text = self.stack_info = None
+
         self.created = now
         self.msecs = float(int(now * 1000) % 1000)
         self.relativeCreated = (now - _started) * 1000
+
         self.thread = get_ident()
         self.threadName = current_thread().name
-        processes = sys.modules.get("multiprocessing")
-        self.processName = processes.current_process().name if processes else "MainProcess"
+        # If nothing has imported `multiprocessing`, this can't be one of its child processes.
+        multiprocessing = sys.modules.get("multiprocessing")
+        if multiprocessing:
+            self.processName = multiprocessing.current_process().name
+        else:
+            self.processName = "MainProcess"
         self.process = _process
         self.taskName = None
 
@@ -324,6 +333,8 @@ class Logger:
             text = format_message(text, arguments)
         elif type(text) is not str:  # The caller passed another object, such as an exception.
             text = safe_str(text)
+
+        # The call's fields override the logger's, which override those of the `context` blocks.
         inherited: dict[str, Any] = {}
         for block in _context.get():
             inherited |= block

@@ -96,14 +96,20 @@ class Logs(Handle):
         Raises:
             ValueError: If `level` or `limit` is invalid, or no node hosts `service`.
         """
-        query = LogQuery(level, dict(after or {}), text, limit, trace)
-        # Run the query locally first, to validate it.
-        recent.read(msgspec.convert(msgspec.to_builtins(query), LogQuery), self._name)
+        query = LogQuery(level=level, after=dict(after or {}), text=text, limit=limit, trace=trace)
+        # Validate the query here, so that a mistake raises `ValueError` in the caller. msgspec only
+        # checks the limit when it converts data, and the level is checked by running the query.
+        validated = msgspec.convert(msgspec.to_builtins(query), LogQuery)
+        recent.read(validated, self._name)
+
+        # Without a service, `targets` is None, which means all nodes.
         targets = nodes_serving(self._discovery, service)
         if node:
             named = {member.node_id for member in self._kernel.members.all() if member.name == node}
             targets = named.intersection(targets) if targets else named
         responses, missing = await self._query.ask(encode(query), timeout, nodes=targets)
+
+        # Each node has applied the limit to its own lines, so apply it again to the merged ones.
         lines: list[LogLine] = []
         for name, response in responses.items():
             lines += [msgspec.structs.replace(line, node=name) for line in response]

@@ -248,24 +248,28 @@ def setup(
         ValueError: If `level` is unknown or `rate_max` is not positive.
         OSError: If the file can't be opened for writing.
     """
-    number = level if isinstance(level, int) else level_number(level)
+    root_level = level if isinstance(level, int) else level_number(level)
     if not rate_max > 0.0:  # This rejects NaN too.
         raise ValueError(f"rate_max must be positive (or math.inf for no limit), got {rate_max}")
+
     with _setup_lock:
+        # Close the previous outputs first, or their lock would keep us from reopening the file.
         uninstall()
         set_rate(rate_max)
+
         outputs: list[LogOutput] = []
         if file is not None:
             from microos.log._file import RotatingLogFile  # It loads `logging.handlers`.
 
             Path(file).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             destination = RotatingLogFile(Path(file), size_max, age_max)
-            destination.open()
+            destination.open()  # Raise `OSError` now, rather than in the background thread.
             outputs.append(LogOutput(EcsFormatter(fields or {}), destination))
         if console and sys.stderr is not None:
             formatter = ConsoleFormatter(has_colors=os.isatty(2))
             outputs.append(LogOutput(formatter, StandardStream(2, "standard error")))
-        install(outputs, number)
+
+        install(outputs, root_level)
         if sys.excepthook is sys.__excepthook__:  # Leave anyone else's hook in place.
             sys.excepthook = _log_uncaught
 

@@ -153,14 +153,17 @@ def line_of(record: logging.LogRecord) -> LogLine:
     its stack frames alive.
     """
     event = message_of(record)
+
+    # Keep the leading fields that fit into the budget, which is in characters.
     fields: dict[str, Any] = {}
     budget = limits.LOG_TEXT_MAX
     for key, value in event.fields.items():
-        short = _truncate_value(value)
-        budget -= len(key) + len(str(short))
+        truncated = _truncate_value(value)
+        budget -= len(key) + len(str(truncated))
         if budget < 0:
             break
-        fields[safe_str(key)] = short
+        fields[safe_str(key)] = truncated
+
     traceback = safe_str("\n".join(tracebacks_of(record)))
     trace_id, _ = ids_of(record)
     return LogLine(

@@ -164,24 +164,35 @@ def _check_counts(point: HistoryPoint) -> None:
 def _merge(
     requests: Sequence[CallerBatches], start: int, length: int, now: float, stored: bytes
 ) -> bytes:
-    """Return an encoded point with those batches of its interval that it doesn't contain yet."""
+    """Add to an encoded point the batches of its interval that it doesn't contain yet.
+
+    Args:
+        start: The start of the point's interval, as Unix time.
+        length: The length of that interval, in seconds.
+        stored: The encoded point, or empty if there is none yet.
+    """
+    # A new point's `since` starts at the end of its interval, and each batch moves it back.
     point = decode_archived(stored) if stored else ArchivedPoint(since=start + length)
     for request in requests:
         for batch in request.batches:
-            is_due = start_of(batch.start, length) == start and batch.is_timely(now)
+            belongs_here = start_of(batch.start, length) == start and batch.is_timely(now)
             # Skipping what the point already contains makes a batch safe to resend.
-            if not is_due or point.contains(request, batch):
+            if not belongs_here or point.contains(request, batch):
                 continue
+
+            # Beyond the limit, new callers are counted together under one name.
             has_room = request.caller in point.callers or len(point.callers) < CALLERS_MAX
             caller = request.caller if has_room else OVERFLOW
             point.callers.setdefault(caller, HistoryPoint()).add(batch.point)
             point.since = min(point.since, batch.start)
             point.merged.pop(request.process, None)  # The most recent process goes last.
             point.merged[request.process] = batch.number, batch.start
+
     # A process can be forgotten once its last batch is too old to be accepted again.
+    most_recent = list(point.merged.items())[-PROCESSES_MAX:]
     point.merged = {
         process: (number, batch_start)
-        for process, (number, batch_start) in list(point.merged.items())[-PROCESSES_MAX:]
+        for process, (number, batch_start) in most_recent
         if batch_start > now - 2 * BATCH_AGE_MAX
     }
     _trim(point.callers)

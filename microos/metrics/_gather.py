@@ -85,15 +85,20 @@ class MetricGathering:
         """Whether the ledger has every series and every value of the result."""
 
     async def run(self, query: ClusterQuery[Raw]) -> ClusterReport:
+        """Collect the metrics. A step that fails is noted in `_states`, and doesn't raise."""
         async with trio.open_nursery() as nursery:
+            # The cluster collectors depend on nothing else, so they run alongside the other steps.
             if self._request.is_scrape:
                 for name in self._kernel.telemetry.cluster_collectors:
                     nursery.start_soon(self._run_step, name, self._deadline, self._collect, name)
+
+            # This also reads the ledger, and records the outcome as the step "ledger".
             reports, missing = await self._ask_nodes(query)
             has_ledger = self._states["ledger"]
             if has_ledger:
                 # Store the values before showing them, or a kill could make a counter go back.
                 await self._run_step("ledger", self._deadline, self._store, reports)
+
             # A node that has left in the meantime isn't missing.
             absent = [
                 member
@@ -111,7 +116,9 @@ class MetricGathering:
         if self._request.is_scrape:
             cluster = self._collected | collector_states(self._states)
         absent_names = tuple(sorted(member.name for member in absent))
-        return ClusterReport(instances, absent_names, has_ledger, cluster)
+        return ClusterReport(
+            instances, missing=absent_names, has_ledger=has_ledger, cluster=cluster
+        )
 
     async def _ask_nodes(
         self, query: ClusterQuery[Raw]
@@ -138,17 +145,20 @@ class MetricGathering:
     ) -> list[InstanceMetrics]:
         """Compute the metrics of each instance, in a thread."""
         members = self._kernel.members.all()
-        # A frozen instance stays visible after gossip has given up on it.
+        # A client that gossip has declared dead may only be frozen. It counts as silent, so that
+        # its instance is shown as down instead of disappearing.
         frozen = [
             member
             for member in members
             if member.state is MemberState.DEAD and member.is_client and not member.is_refused
         ]
+
         # If a node has shown Prometheus values that it couldn't store, the ledger is behind, and
         # Prometheus takes any step back from what it has already seen for a counter reset.
         is_behind = self._is_for_prometheus and any(each.has_unrecorded_scrape for each in reports)
         if is_behind:
-            self._scraped = None
+            self._scraped = None  # It may have seen more series too, so none may be shown as 0.
+
         combiner = _InstanceCombiner(
             self._request,
             # The thread gets a copy, because a concurrent gathering may store into the original.
@@ -217,14 +227,20 @@ class MetricGathering:
 def _zero_new_series(
     instances: list[InstanceMetrics], scraped: set[int]
 ) -> tuple[set[int], list[InstanceMetrics]]:
-    """Return the hashes of all cumulative series, and the instances with new series set to 0."""
+    """Return the hashes of all cumulative series, and the instances with new series set to 0.
+
+    Args:
+        scraped: The hashes of the series that Prometheus has already seen.
+    """
     hashes = set()
     zeroed = []
     for instance in instances:
-        # Without an instance label, a process is only shown under its node name for the time being.
+        # A process that has no instance label is shown under its node name. Those series are only
+        # temporary, so they are left as they are.
         if instance.instance == instance.node:
             zeroed.append(instance)
             continue
+
         metrics = dict(instance.metrics)
         for key, metric in cumulative(metrics).items():
             zeros: dict[SeriesKey, float | Distribution] = {}

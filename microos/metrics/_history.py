@@ -179,18 +179,27 @@ class History(Handle):
         self._names: dict[str, set[str]] = {"rpc": set(), "http": set()}
         """The outgoing endpoints and the HTTP routes that are tracked individually."""
         self._catalog = catalog
+
         self._batches: deque[HistoryBatch] = deque(maxlen=POINTS)
-        self._sent = self._archived = 0
-        """The numbers of the last batches that were sent, and that were acknowledged."""
+        """The latest calls on their way to the archive, oldest first."""
+        self._sent = 0
+        """The number of the last batch that was sent."""
+        self._archived = 0
+        """The number of the last batch that the archive has acknowledged."""
+
+        self._started = self._clock.now()
+        self._sampled = self._started
+        """When the last sample was taken."""
         self._cpu = 0.0
-        self._started = self._sampled = self._clock.now()
+        """The seconds of CPU time that the process had used by then."""
+
         self._query = ClusterQuery[NodeTraffic](
             kernel,
             HISTORY,
             self._handle_request,
-            NodeTraffic,
-            "history",
-            "microos:node:read",
+            of=NodeTraffic,
+            operation="history",
+            scope="microos:node:read",
             attribute=self._attribute,
         )
         self._archive = None
@@ -252,8 +261,9 @@ class History(Handle):
         """Send the unacknowledged batches to the archive. Those that fail are resent later."""
         if not self._has_unarchived_batches():
             return
-        last = self._batches[-1].number
-        self._sent = last
+
+        last_number = self._batches[-1].number
+        self._sent = last_number  # From now on, new calls go into another batch.
         body = encode_in_order(self._batches_after(self._archived))
         try:
             await ask_member(
@@ -268,9 +278,11 @@ class History(Handle):
             )
         except MicroosError:
             return
-        self._archived = max(self._archived, last)
+
+        # The call at shutdown can overlap a periodic one, and may have finished first.
+        self._archived = max(self._archived, last_number)
         # Keep the last two, because a reader may have fetched the archive a moment ago.
-        while self._batches[0].number < last - 1:
+        while self._batches[0].number < last_number - 1:
             self._batches.popleft()
 
     def _batches_after(self, number: int) -> CallerBatches:
@@ -298,19 +310,21 @@ class History(Handle):
     def _sample(self) -> None:
         """Record the activity since the last sample. This takes about 1 ms per 50 endpoints."""
         now = self._clock.now()
-        used = cpu_time()
+        cpu_used = cpu_time()
         # Samples are taken just after an interval ends, so file the activity under its midpoint.
         time = self._clock.wall() - (now - self._sampled) / 2
-        point = HistoryPoint(cpu=used - self._cpu)
+        point = HistoryPoint(cpu=cpu_used - self._cpu)
         self._sampled = now
-        self._cpu = used
+        self._cpu = cpu_used
+
+        metrics = self._kernel.telemetry.metrics.by_name
         for kind in KINDS:
-            durations = self._kernel.telemetry.metrics.by_name.get(
-                f"microos_{kind}_duration_seconds"
-            )
+            durations = metrics.get(f"microos_{kind}_duration_seconds")
             if durations is None:
                 continue
-            for (*names, outcome, _), latencies in durations.take().items():
+            # `take` returns only what was recorded since the previous sample.
+            for labels, latencies in durations.take().items():
+                *names, outcome, _error = labels
                 # A cancelled call is neither a success nor an error. A cancelled attempt still
                 # shows for how long an instance didn't respond.
                 if outcome == CANCELLED and kind != "attempt":
@@ -320,9 +334,12 @@ class History(Handle):
                 errors = latencies.count if outcome == FAILED else 0
                 rejections = latencies.count if outcome == REJECTED else 0
                 calls.add(CallStatistics(errors, latencies, rejections))
+
+            # Every recycled worker has a new name, so the attempts' series would pile up forever.
             if kind == "attempt" and durations.has_series:
                 callees = current_callees(self._kernel.members.all(), now)
                 durations.prune(partial(_is_former_callee, callees))
+
         self._points.point_at(time).add(point)
         self._add_to_batch(start_of(time, LENGTHS[0]), point)
 
@@ -341,13 +358,18 @@ class History(Handle):
         return name
 
     async def _handle_request(self, call: IncomingCall) -> bytes:
+        """Serve `HISTORY`, adding the archive if the caller has chosen this member to read it."""
         query = _decode_query(call.body)
         if query.period not in PERIODS:
             raise RejectedError(f"period must be one of {PERIODS}, got {query.period}")
+
         archive = None
         if self._archive is not None and query.archive_reader == self._kernel.node_id:
+            # If the KV store is slow, keep half of the time for responding without the archive.
             timeout = (call.deadline - self._clock.now()) / 2
             archive = await self._archive.read(query.period, is_live=query.is_live, timeout=timeout)
+
+        # Include the activity since the last periodic sample.
         self._sample()
         running = self._kernel.calls.handlers.running_by_service()
         report = NodeTraffic(
@@ -357,7 +379,7 @@ class History(Handle):
             applied=self._kernel.statistics().raft_applied_index,
             running={name: count for name, count in running.items() if not is_internal(name)},
             points=self._points.read(query),
-            latest=encode_in_order(self._batches_after(0)),
+            latest=encode_in_order(self._batches_after(number=0)),
             archive=archive,
         )
         return encode_in_order(report)

@@ -103,7 +103,8 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
     def with_report(self, reporter: str, metrics: MetricSets) -> "InstanceTotals":
         """Return the record with a process's newer values, or itself if there are none."""
         if reporter in self.closed:
-            return self
+            return self  # Its final counts are in `exited`, so a late report would count twice.
+
         entry = self.entries.get(reporter, {})
         exited = self.exited
         changed = {}
@@ -117,10 +118,13 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
                 continue
             # A series that the application has removed keeps its count.
             changed[key] = replace(metric, series=before.series | metric.series)
+            # If the application has reset a series, its earlier count moves to `exited`, so that
+            # the instance's total doesn't go back.
             if lost := lost_to_reset(before, metric):
                 exited = sum_metrics([exited, {key: replace(metric, series=lost)}])
         if not changed:
             return self
+
         entries = dict(self.entries)
         entries.pop(reporter, None)  # The most recently changed entry goes last.
         entries[reporter] = entry | changed
@@ -295,12 +299,14 @@ class MetricLedger:
         now = self._clock.wall()
         members = {member.node_id: member for member in self._kernel.members.all()}
         is_running = partial(_is_running, members=members, now=now)
+
         # Look again in this version of the directory, because another node may have admitted the
         # process since our caller read it. A second instance would count everything twice.
         instances = instances_by_reporter(directory)
         for report in reports:
             instance = instances.get(report.reporter)
             if instance is None:
+                # A new process goes last in its instance, after those that are still remembered.
                 instance = _lowest_free_instance(directory, report, is_running)
                 process = InstanceProcess(report.node_id, report.boot, report.service, since=now)
                 directory[instance] = [*_remembered(directory.get(instance, [])), process]
@@ -329,7 +335,10 @@ class MetricLedger:
         self, instance: str, reports: Collection[MetricReport], timeout: float
     ) -> InstanceTotals:
         """Add reports to an instance's totals, renew their TTL, and return the stored record."""
-        stored = [(each, downscale(cumulative(each.metrics), STORED_FACTOR)) for each in reports]
+        # The ledger only keeps counters and histograms, the latter at a lower resolution.
+        reports_with_metrics = [
+            (report, downscale(cumulative(report.metrics), STORED_FACTOR)) for report in reports
+        ]
         callees = current_callees(self._kernel.members.all(), self._clock.now())
         codec = self._codecs.get(instance) or _TotalsCodec()
         counts = InstanceTotals()
@@ -338,11 +347,14 @@ class MetricLedger:
             # This runs again after a conflict, so `counts` ends up as the version that was stored.
             nonlocal counts
             counts = codec.decode(data) if data else InstanceTotals()
-            for report, metrics in stored:
+            for report, metrics in reports_with_metrics:
                 counts = counts.with_report(report.reporter, metrics)
                 # Without a final report, the process may only be partitioned and keeps its entry.
                 if report.is_final:
                     counts = counts.with_exit(report.reporter)
+
+            # Bound the record's size: fold the entries that have been unchanged for longest into
+            # `exited`, and drop the attempts that were sent to nodes that are long gone.
             while len(counts.entries) > ENTRIES_MAX:
                 stalest = next(iter(counts.entries))
                 counts = counts.without_entry(stalest)

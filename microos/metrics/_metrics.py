@@ -266,7 +266,7 @@ class Metrics(Handle):
     def _node_metrics(self) -> Iterator[MetricFamily]:
         """Yield the node's statistics as metrics."""
         statistics = self._kernel.statistics()
-        for name, help, value in (
+        unlabeled_gauges = (
             ("ready", "1 if the node is ready, else 0.", statistics.ready),
             (
                 "leader",
@@ -282,8 +282,11 @@ class Metrics(Handle):
             ),
             ("sessions", "Number of open sessions in the cluster.", statistics.sessions),
             ("health_score", "0 if the node's timing is reliable.", statistics.health_score),
-        ):
+        )
+        for name, help, value in unlabeled_gauges:
             yield _gauge(name, help, [Sample((), float(value))])
+
+        # The remaining metrics have one label each, whose name is the last argument.
         states = ("alive", "suspect", "dead", "left")
         yield _gauge(
             "members",
@@ -316,13 +319,15 @@ def _check_query(name: str, labels: dict[str, str], report: ClusterReport) -> No
             f"metric {name!r} was not found on any node; use node.metrics.collect() to list "
             "the available metrics"
         )
+
     kinds = {metric.kind for metric in metrics}
     if len(kinds) > 1:
         raise ValueError(f"metric {name!r} has conflicting types: {', '.join(sorted(kinds))}")
+
     if not any(metric.series for metric in metrics):
-        return  # Only series carry label names.
+        return  # Only series carry label names, so there is nothing to check the labels against.
     valid: set[str] = set()
-    for (_, pairs), _value in report.series():
+    for (_suffix, pairs), _value in report.series():
         valid.update(label for label, _ in pairs)
     if unknown := labels.keys() - valid:
         raise ValueError(

@@ -141,20 +141,25 @@ class OtlpExporter(PeriodicExporter):
 def _histogram_point(
     attributes: dict[str, str], start: int, now: int, distribution: Distribution
 ) -> otel.ExponentialHistogramDataPoint:
+    """Convert a distribution to an OTLP data point. The times are in Unix nanoseconds."""
+    # Our buckets are sparse, whereas OTLP wants the first index and a count for every bucket from
+    # there on. The defaults make that range empty if there are no buckets.
     first = min(distribution.buckets, default=0)
     last = max(distribution.buckets, default=-1)
+    counts = [distribution.buckets.get(index, 0) for index in range(first, last + 1)]
+
     return otel.ExponentialHistogramDataPoint(
         attributes,
         start,
         now,
         count=distribution.count,
         sum=distribution.sum,
+        # There are `factor` buckets per power of two, which OTLP expresses as 2**scale.
         scale=distribution.factor.bit_length() - 1,
+        # We don't tell negative values from zeros.
         zero_count=distribution.not_positive,
-        positive=otel.Buckets(
-            first, [distribution.buckets.get(i, 0) for i in range(first, last + 1)]
-        ),
-        negative=otel.Buckets(0, []),
+        positive=otel.Buckets(offset=first, bucket_counts=counts),
+        negative=otel.Buckets(offset=0, bucket_counts=[]),
         flags=0,
         min=_NOT_RECORDED,
         max=_NOT_RECORDED,

@@ -188,17 +188,26 @@ _has_logged = False
 
 
 def _read_all(readers: list[Callable[[], MetricSets]], *, has_state: bool = True) -> MetricSets:
-    """Run every reader, even if some fail. With `has_state`, report that as a metric."""
+    """Run every reader, even if some fail, and return their combined metrics.
+
+    Args:
+        has_state: Whether to add `microos_collector_up`, which is 0 if any reader has failed.
+    """
     global _has_logged
     metrics: MetricSets = {}
     is_up = True
     for read in readers:
         try:
-            for key, each in read().items():
-                known = metrics.get(key)
-                metrics[key] = replace(each, series=known.series | each.series) if known else each
+            for key, metric in read().items():
+                # Several readers may each contribute some series of the same metric.
+                earlier = metrics.get(key)
+                if earlier is None:
+                    metrics[key] = metric
+                else:
+                    metrics[key] = replace(metric, series=earlier.series | metric.series)
         except Exception:
             is_up = False
+            # A broken collector fails on every scrape, so only the first failure is logged.
             if not _has_logged:
                 _has_logged = True
                 _logger.exception(

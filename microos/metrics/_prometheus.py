@@ -55,26 +55,32 @@ def render_metrics(
         foreign: The metrics of another library. Those whose names are in `families` are omitted.
         labels: Added to every series.
     """
-    is_open = content_type == OPENMETRICS
-    names = {family.name for family in families}
+    metrics = [_to_series_set(family) for family in families]
+    own_names = {family.name for family in families}
+    if foreign is not None:
+        metrics += [metric for metric in foreign.values() if metric.name not in own_names]
+
+    is_openmetrics = content_type == OPENMETRICS
     lines: list[str] = []
-    for family in families:
-        suffix = "_total" if family.kind == "counter" else ""
-        series: Any = {
-            (suffix, tuple(zip(family.label_names, values, strict=True))): value
-            for values, value in family.samples
-        }
-        kind: Any = family.kind
-        each = SeriesSet(
-            family.name, kind, family.help, series, is_cumulative=False, powers=family.powers
-        )
-        lines += [*_header(each, is_open=is_open), *_samples(each, labels, {})]
-    for each in (foreign or {}).values():
-        if each.name not in names:
-            lines += [*_header(each, is_open=is_open), *_samples(each, labels, {})]
-    if is_open:
+    for metric in metrics:
+        lines += _header(metric, is_open=is_openmetrics)
+        lines += _samples(metric, labels, rendered={})
+    if is_openmetrics:
         lines.append("# EOF")
     return "\n".join([*lines, ""])
+
+
+def _to_series_set(family: MetricFamily) -> SeriesSet:
+    """Convert one of this process's metrics to the form in which all metrics are rendered."""
+    suffix = "_total" if family.kind == "counter" else ""
+    series: Any = {
+        (suffix, tuple(zip(family.label_names, label_values, strict=True))): value
+        for label_values, value in family.samples
+    }
+    kind: Any = family.kind
+    return SeriesSet(
+        family.name, kind, family.help, series, is_cumulative=False, powers=family.powers
+    )
 
 
 def render_cluster(report: ClusterReport) -> str:
@@ -83,16 +89,22 @@ def render_cluster(report: ClusterReport) -> str:
     by_name: dict[str, list[tuple[SeriesSet, Labels]]] = {}
     for metric, target in _metrics_with_targets(report):
         by_name.setdefault(_family_name(metric, is_open=False), []).append((metric, target))
+
     lines: list[str] = []
     for name, parts in sorted(by_name.items()):
+        # The type is ambiguous if the instances disagree about it, or if another metric has the
+        # name of one of this histogram's or summary's samples. Prometheus only stores samples, so
+        # such a metric does without a header.
         first, _ = parts[0]
         has_mixed_kinds = any(metric.kind != first.kind for metric, _ in parts)
         is_shadowed = first.kind in _COMPOSITE and any(
             name + suffix in by_name for suffix in ("_bucket", "_count", "_sum")
         )
-        # Prometheus only stores samples, so a metric whose type is ambiguous does without one.
         if not has_mixed_kinds and not is_shadowed:
             lines += _header(first, is_open=False)
+
+        # Most instances have the same series, so render their labels only once. How they are
+        # rendered depends on the target's label names, with which they must not collide.
         caches: dict[tuple[str, ...], dict[SeriesKey, str]] = {}
         for metric, target in parts:
             label_names = tuple(label for label, _ in target)
@@ -150,17 +162,23 @@ def _samples(metric: SeriesSet, target: Labels, rendered: dict[SeriesKey, str]) 
     Args:
         rendered: A cache of the series' own labels, shared by targets with the same label names.
     """
+    # A series' own label is renamed if it has one of these names.
     reserved = {"__name__", *(name for name, _ in target)}
     if "instance" in reserved:
         reserved.add("job")  # With `honor_labels`, it would move the series to another job.
-    added = _join_labels((name, text) for name, text in target if text)
-    powers = range(max(metric.powers[0], -POWER_MAX), min(metric.powers[1], POWER_MAX) + 1)
+    target_labels = _join_labels((name, text) for name, text in target if text)
+
+    # A histogram has a bucket for each power of two. The range may come from a hostile process.
+    lowest, highest = metric.powers
+    powers = range(max(lowest, -POWER_MAX), min(highest, POWER_MAX) + 1)
+
     for key, value in metric.series.items():
-        own = rendered.get(key)
-        if own is None:
-            own = rendered[key] = _own_labels(key, reserved)
-        separator = "," if own and added else ""
-        labels = own + separator + added
+        own_labels = rendered.get(key)
+        if own_labels is None:
+            own_labels = rendered[key] = _own_labels(key, reserved)
+        separator = "," if own_labels and target_labels else ""
+        labels = own_labels + separator + target_labels
+
         suffix, _ = key
         name = _valid_name(metric.name + suffix)
         if isinstance(value, Distribution):

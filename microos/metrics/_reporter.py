@@ -109,25 +109,31 @@ class MetricReporter:
         self._services = tuple(services)
         if not services and kernel.local.service:
             self._services = (kernel.local.service,)
+
         self._sequence = 0
+        """The number of reports that this node has made."""
         self._reusable_report = b""
+        """The last report for Prometheus, which is sent again for `REUSE_TIME`."""
         self._reusable_until = -inf
         self._unrecorded_until = -inf
+        """Until when Prometheus may remember values from this node that the ledger lacks."""
         self._share: ProcessShare | None = None
         self.reports_process = False
         """Whether the application opened this node, which then reports the process's metrics."""
+
         # The reports stay encoded, so that each can be validated on its own.
         self._query = ClusterQuery[Raw](
             kernel,
             METRICS,
             self._respond,
-            Raw,
-            "metrics.cluster",
-            READ_SCOPE,
+            of=Raw,
+            operation="metrics.cluster",
+            scope=READ_SCOPE,
             attribute=self._attribute,
             while_draining=True,
         )
         if not kernel.settings.client:
+            # Trusted clients call a member directly, and untrusted ones through its gateway.
             for serve in (kernel.calls.serve, kernel.gateway.serve):
                 serve(GATHER, self._gather_for_client)
                 serve(CHECKPOINT, self._record_for_client)
@@ -269,6 +275,9 @@ class MetricReporter:
     async def scrape(self, request: MetricRequest, timeout: float) -> ClusterReport:
         """Like `gather`, for a request that the caller has authorized."""
         kernel = self._kernel
+
+        # An untrusted client can't read the ledger, and no client holds the state that a scrape's
+        # cluster-level metrics describe, so they have a member do the work.
         if kernel.local.is_untrusted or (kernel.settings.client and request.is_scrape):
             # If no member responds, the scrape fails. Without the cluster-level metrics, it would
             # look like an all-clear.
@@ -277,21 +286,27 @@ class MetricReporter:
                 GATHER,
                 encode_in_order(request),
                 timeout=inf,
+                # A gathering takes up to twice its timeout.
                 attempt_timeout=2 * timeout + GATEWAY_MARGIN,
                 is_final=is_denial,
             )
             return decode_cluster_report(response)
+
         gathering = MetricGathering(kernel, self._ledger, request, timeout)
         report = await gathering.run(self._query)
         if request.purpose == "prometheus":
             # Our reports warn the other targets if Prometheus has seen more than the ledger has.
-            self._unrecorded_until = (
-                -inf if gathering.is_recorded else self._clock.now() + SCRAPED_TTL
-            )
-        if not isinstance(self._clock, SystemClock):
-            # Simulated nodes share the process, whose state must not influence their messages.
+            if gathering.is_recorded:
+                self._unrecorded_until = -inf
+            else:
+                self._unrecorded_until = self._clock.now() + SCRAPED_TTL
+
+        is_simulated = not isinstance(self._clock, SystemClock)
+        if is_simulated:
+            # Simulated nodes share the process, whose state must not influence their messages. Its
+            # metrics are therefore in no node's report, and are only added to the result.
             shared = request.select(from_families(registry.collect(has_sources=False)))
-            report.instances.append(InstanceMetrics("simulation", "", shared))
+            report.instances.append(InstanceMetrics("simulation", service="", metrics=shared))
         return report
 
     async def _gather_for_client(self, call: IncomingCall) -> bytes:

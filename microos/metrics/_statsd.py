@@ -133,7 +133,12 @@ class StatsdEncoder:
     def _histogram(
         self, key: Key, name: str, tags: str, distribution: Distribution, scale: float
     ) -> Iterator[str]:
-        """Yield a line for each bucket that has grown, with the bucket's midpoint as its value."""
+        """Yield a line for each bucket that has grown, with the bucket's midpoint as its value.
+
+        Args:
+            scale: The multiplier for the values, which converts seconds to milliseconds.
+        """
+        # Reduce the resolution to at most `FACTOR` buckets per power of two.
         factor = min(FACTOR, distribution.factor)
         # Both factors are powers of two, so dropping an index's low bits merges adjacent buckets.
         shift = (distribution.factor // factor).bit_length() - 1
@@ -142,16 +147,23 @@ class StatsdEncoder:
             buckets[index >> shift] = buckets.get(index >> shift, 0) + count
         if distribution.not_positive:
             buckets[NOT_POSITIVE] = distribution.not_positive
+
+        # Only the growth since the last export is sent. These counts are the next export's
+        # baseline.
         before = self._histograms.get(key, {})
         if any(buckets.get(index, 0) < count for index, count in before.items()):
             before = {}  # The histogram was reset.
         self._new_histograms[key] = buckets
+
         for index, count in buckets.items():
-            change = count - before.get(index, 0)
-            if change:
-                middle = 2.0 ** ((index + 0.5) / factor) * scale if index != NOT_POSITIVE else 0.0
-                rate = f"|@{_sample_rate(change)}" if change > 1 else ""
-                yield f"{name}:{_format_number(middle, 4)}|ms{rate}{tags}"
+            growth = count - before.get(index, 0)
+            if growth == 0:
+                continue
+            # Bucket `index` spans from 2**(index / factor) to 2**((index + 1) / factor).
+            midpoint = 0.0 if index == NOT_POSITIVE else 2.0 ** ((index + 0.5) / factor) * scale
+            # A sample rate of 1/n makes the daemon count the line as n observations.
+            rate = f"|@{_sample_rate(growth)}" if growth > 1 else ""
+            yield f"{name}:{_format_number(midpoint, digits=4)}|ms{rate}{tags}"
 
 
 def packets(lines: Iterable[str]) -> Iterator[bytes]:

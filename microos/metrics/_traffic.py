@@ -314,20 +314,29 @@ class ClusterTraffic:
     def __init__(
         self, reports: TrafficHistory, period: int, *, is_live: bool = False, live_points: int = 2
     ) -> None:
+        # Choose the intervals to cover. Each has one point, and lasts `length` seconds.
         length = period // POINTS
         if is_live:
             last = int(reports.time // length)
             first = last - live_points + 1
         else:
+            # An interval that has only just begun has too few calls to give a meaningful rate.
             last = int((reports.time - SAMPLE_INTERVAL) // length)
             first = last - POINTS + 1
         self._now = reports.time
         self._length = length
         self._numbers = range(first, last + 1)
         """The intervals, numbered from the Unix epoch."""
+
         self._started = {name: reports.time - node.uptime for name, node in reports.nodes.items()}
+        """When each node started, as Unix time."""
         self._latest = {name: decode_batches(node.latest) for name, node in reports.nodes.items()}
+        """Each node's latest batches, which the archive may not contain yet."""
         self._points = {name: self._decode_points(node) for name, node in reports.nodes.items()}
+        """Each node's own point for each interval."""
+
+        # An unavailable archive (None) contributes no calls, just like an empty one. The two differ
+        # in whether an interval without calls is known to have been idle.
         archive = _decode_archive(reports, length)
         archived = archive or {}
         self._calls = [
@@ -335,6 +344,7 @@ class ClusterTraffic:
             for number in self._numbers
         ]
         self._seconds = self._measured_seconds(archive)
+        """For how many seconds of each interval the calls are known."""
 
     def _decode_points(self, node: NodeTraffic) -> list[HistoryPoint]:
         """Return one point per interval, merging those that come at a finer resolution."""

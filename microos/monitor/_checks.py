@@ -159,7 +159,7 @@ class _RunningCheck:
         finish even after a timeout. Runs of the same check therefore never overlap.
         """
         started = self._clock.now()
-        time = self._clock.wall()
+        started_unix = self._clock.wall()
         scope = trio.CancelScope()
         is_recorded = False
 
@@ -168,13 +168,16 @@ class _RunningCheck:
             nonlocal is_recorded
             if not is_recorded:
                 is_recorded = True
-                self._record(outcome, time, self._clock.now() - started)
+                self._record(outcome, started_unix, self._clock.now() - started)
 
         def time_out() -> None:
             record(TimeoutError(f"timed out after {self._check.timeout:g} s"))
+            # A synchronous check is left to finish, so that the next run can't overlap it.
             if iscoroutinefunction(self._check.function):
                 scope.cancel()
 
+        # Unlike a deadline on the scope, a timer records the timeout while the check is still
+        # running.
         stop_timer = self._clock.call_at(started + self._check.timeout, time_out)
         try:
             with scope:

@@ -33,9 +33,12 @@ CLOCK_SKEW_MAX = 0.5
 
 
 def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report that this node knows of no Raft leader, and how to get one back."""
     own = snapshot.own
     if own.leader:
         return
+
+    # If the voters can't be brought back, the last resort depends on whether any log has survived.
     advice = _voter_remedy(snapshot)
     if any(node.advert.has_log for node in snapshot.nodes if node.state != "dead"):
         advice += (
@@ -48,17 +51,21 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "FILE` before you stop any other node, because the config now exists only on the "
             "running nodes"
         )
-    # The last death only dates the outage if the deaths alone have cost the majority.
+
+    # The last death only dates the outage if the deaths alone have cost the majority. Otherwise
+    # `since` is 0, for unknown, and the evaluator uses the time at which it noticed.
     down = _voters_down(snapshot)
     is_majority_lost = 2 * len(down) >= len(own.voters)
     yield Finding(
         "no_leader",
         "critical",
-        "cluster",
-        "",
-        f"{own.name} has no leader, so config changes, locks and events are unavailable: "
-        f"{own.reason}",
-        advice,
+        kind="cluster",
+        subject="",
+        problem=(
+            f"{own.name} has no leader, so config changes, locks and events are unavailable: "
+            f"{own.reason}"
+        ),
+        advice=advice,
         since=_last_death(down, snapshot) if is_majority_lost else 0.0,
     )
 
@@ -77,7 +84,15 @@ def _check_quorum_at_risk(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         problem += f", because {format_names(down)} cannot be reached"
     advice = f"{_voter_remedy(snapshot)}, and don't stop any other voter"
     since = _last_death(down, snapshot)
-    yield Finding("quorum_at_risk", "critical", "cluster", "", problem, advice, since)
+    yield Finding(
+        "quorum_at_risk",
+        "critical",
+        kind="cluster",
+        subject="",
+        problem=problem,
+        advice=advice,
+        since=since,
+    )
 
 
 def _voters_down(snapshot: ClusterSnapshot) -> list[str]:
@@ -102,11 +117,13 @@ def _voter_remedy(snapshot: ClusterSnapshot) -> str:
 
 def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the dead nodes that haven't been replaced yet."""
-    group = {*snapshot.own.voters, *snapshot.own.learners}
+    raft_group = {*snapshot.own.voters, *snapshot.own.learners}
+    # An observer could hold a replica of the log but doesn't yet, so it can replace a dead member.
     has_observers = any(
         node.may_hold_log and not node.advert.has_log and node.state == "alive"
         for node in snapshot.nodes
     )
+
     for node in snapshot.nodes:
         if node.state != "dead":
             continue
@@ -119,19 +136,28 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "restart it or, if it is permanently lost, run "
                 f"`microos ring force-remove {identifier}`"
             )
-        elif node.name in group:
+        elif node.name in raft_group:
             problem = f"{node.name} is dead but is still a member of the Raft group"
             if has_observers:
                 advice = "restart it, or wait for an observer to replace it (`raft.dead_after`)"
             else:
                 advice = f"restart it, or start a new node to replace it: {snapshot.join_command}"
+        # The cluster doesn't depend on any other node, so its death is only reported for a while.
         elif snapshot.time - node.since < DEATH_WINDOW:
             level = "warning"
             problem = f"{node.name} is dead"
             advice = "it stopped without leaving the cluster; check its log and its host"
         else:
             continue
-        yield Finding("node_down", level, "node", node.name, problem, advice, node.since)
+        yield Finding(
+            "node_down",
+            level,
+            kind="node",
+            subject=node.name,
+            problem=problem,
+            advice=advice,
+            since=node.since,
+        )
 
 
 def _check_missing_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -150,29 +176,47 @@ def _check_missing_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             level = "warning"
             problem = f"{name} is down, and has lost its vote"
             advice = f"restart it or, if it won't return, run `microos forget node {name}`"
-        yield Finding("node_down", level, "node", name, problem, advice, outage.since)
+        yield Finding(
+            "node_down",
+            level,
+            kind="node",
+            subject=name,
+            problem=problem,
+            advice=advice,
+            since=outage.since,
+        )
 
 
 def _check_replication(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report slots that lack replicas, or instead the pause that keeps them from being repaired."""
     if snapshot.is_paused:
         yield Finding(
             "replacement_paused",
             "critical",
-            "cluster",
-            "",
-            "automatic replacement is paused, because too many replica owners failed at the same "
-            "time",
-            "restart the dead nodes, or run `microos ring force-remove NAME` for each permanently "
-            "lost node",
+            kind="cluster",
+            subject="",
+            problem=(
+                "automatic replacement is paused, because too many replica owners failed at the "
+                "same time"
+            ),
+            advice=(
+                "restart the dead nodes, or run `microos ring force-remove NAME` for each "
+                "permanently lost node"
+            ),
         )
     elif snapshot.under_replicated:
         yield Finding(
             "under_replicated",
             "critical",
-            "cluster",
-            "",
-            f"{snapshot.under_replicated} of {SLOTS} slots in the KV store may be under-replicated",
-            "don't stop any other node until `microos ring show` reports 0 `under_replicated`",
+            kind="cluster",
+            subject="",
+            problem=(
+                f"{snapshot.under_replicated} of {SLOTS} slots in the KV store may be "
+                "under-replicated"
+            ),
+            advice=(
+                "don't stop any other node until `microos ring show` reports 0 `under_replicated`"
+            ),
         )
 
 
@@ -183,10 +227,12 @@ def _check_memory(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "store_memory",
                 "warning",
-                "node",
-                node.name,
-                f"the KV store is nearly full: {node.name} is at {used:.0%} of its memory limit",
-                "delete keys, raise `kv.memory` on all nodes, or start more nodes",
+                kind="node",
+                subject=node.name,
+                problem=(
+                    f"the KV store is nearly full: {node.name} is at {used:.0%} of its memory limit"
+                ),
+                advice="delete keys, raise `kv.memory` on all nodes, or start more nodes",
             )
 
 
@@ -203,12 +249,14 @@ def _check_engines(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "engine_down",
             "critical",
-            "cluster",
-            setting,
-            f"{names} cannot use {url} (`{setting}`): {problem}",
-            "check that server, the network path to it and the credentials; nodes reconnect "
-            "automatically",
-            snapshot.time - age,
+            kind="cluster",
+            subject=setting,
+            problem=f"{names} cannot use {url} (`{setting}`): {problem}",
+            advice=(
+                "check that server, the network path to it and the credentials; nodes reconnect "
+                "automatically"
+            ),
+            since=snapshot.time - age,
         )
 
 
@@ -227,10 +275,10 @@ def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "backend_mismatch",
             "critical",
-            "cluster",
-            "",
-            "nodes may not see each other's data, because " + ", but ".join(choices),
-            "give every member and client the same backend settings",
+            kind="cluster",
+            subject="",
+            problem="nodes may not see each other's data, because " + ", but ".join(choices),
+            advice="give every member and client the same backend settings",
         )
 
 
@@ -259,12 +307,16 @@ def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "unmoved_bucket",
             "critical",
-            "cluster",
-            name,
-            f"the durable bucket {name} has keys in the cluster that applications can't see, "
-            "because the settings assign it to an external engine",
-            f"run `microos kv move {name} engine` or, if the bucket belongs in the cluster, change "
-            "`kv.backend` or `kv.backends` accordingly",
+            kind="cluster",
+            subject=name,
+            problem=(
+                f"the durable bucket {name} has keys in the cluster that applications can't see, "
+                "because the settings assign it to an external engine"
+            ),
+            advice=(
+                f"run `microos kv move {name} engine` or, if the bucket belongs in the cluster, "
+                "change `kv.backend` or `kv.backends` accordingly"
+            ),
         )
 
 
@@ -275,11 +327,13 @@ def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "durable_quota",
             "warning",
-            "cluster",
-            "",
-            f"the durable buckets use {used / quota:.0%} of their quota of "
-            f"{quota / limits.MIB:.3g} MiB",
-            "delete keys, or raise `kv.durable_quota` on the voters",
+            kind="cluster",
+            subject="",
+            problem=(
+                f"the durable buckets use {used / quota:.0%} of their quota of "
+                f"{quota / limits.MIB:.3g} MiB"
+            ),
+            advice="delete keys, or raise `kv.durable_quota` on the voters",
         )
 
 
@@ -288,92 +342,109 @@ def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "data_loss",
             "warning",
-            "cluster",
-            "",
-            f"in-memory data was lost, detected at {_format_utc(snapshot.loss.time)}: all "
-            f"replicas of {snapshot.loss.slots} of the {SLOTS} slots had stopped",
-            "rewrite the missing keys; to prevent this, store important data in a bucket with "
-            "`durable=True`, and restart nodes one at a time, waiting until each is ready",
-            snapshot.loss.time,
+            kind="cluster",
+            subject="",
+            problem=(
+                f"in-memory data was lost, detected at {_format_utc(snapshot.loss.time)}: all "
+                f"replicas of {snapshot.loss.slots} of the {SLOTS} slots had stopped"
+            ),
+            advice=(
+                "rewrite the missing keys; to prevent this, store important data in a bucket with "
+                "`durable=True`, and restart nodes one at a time, waiting until each is ready"
+            ),
+            since=snapshot.loss.time,
         )
 
 
 def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the live nodes that didn't respond, or that responded but aren't ready."""
     for node in snapshot.nodes:
-        # Only the reachability test, which members forward, reaches every client behind NAT.
-        is_silent = node.name in snapshot.asked_to_test and node.name not in snapshot.reachability
-        if node.state != "dead" and node.usage is None and (node.is_dialable or is_silent):
+        # A client behind NAT may never have received our query. Its silence only counts if it also
+        # ignored the reachability test, which members forward to it.
+        ignored_test = (
+            node.name in snapshot.asked_to_test and node.name not in snapshot.reachability
+        )
+        should_have_responded = node.state != "dead" and (node.is_dialable or ignored_test)
+        if node.usage is None and should_have_responded:
             yield Finding(
                 "node_unresponsive",
                 "critical",
-                "node",
-                node.name,
-                f"{node.name} is not responding",
-                f"{snapshot.inspection(node)}; if it is stuck, restart the node",
+                kind="node",
+                subject=node.name,
+                problem=f"{node.name} is not responding",
+                advice=f"{snapshot.inspection(node)}; if it is stuck, restart the node",
             )
-        # Without a Raft leader, every node fails its readiness check, and `_check_leader` already
-        # reports the root cause.
+        # `usage.reason` says why a node isn't ready. If its disk has failed or there is no Raft
+        # leader, `_check_disks` or `_check_leader` already reports the root cause.
         elif node.usage and node.usage.reason and node.advert.writable and snapshot.own.leader:
             yield Finding(
                 "node_not_ready",
                 "critical",
-                "node",
-                node.name,
-                f"{node.name} is not ready: {node.usage.reason}",
-                snapshot.inspection(node),
+                kind="node",
+                subject=node.name,
+                problem=f"{node.name} is not ready: {node.usage.reason}",
+                advice=snapshot.inspection(node),
             )
 
 
 def _check_disks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the disks that can't be written to, and those that are running out of space."""
     for node in snapshot.nodes:
-        free, needed = _disk_usage(node)
+        # Both are 0 for a node that didn't report its disk, which therefore never looks full.
+        free, reserve = _disk_usage(node)
         if node.state != "dead" and not node.advert.writable:
             detail = f": {node.usage.reason}" if node.usage and node.usage.reason else ""
             yield Finding(
                 "disk_failed",
                 "critical",
-                "node",
-                node.name,
-                f"{node.name} cannot write to its disk{detail}",
-                _disk_remedy(node),
+                kind="node",
+                subject=node.name,
+                problem=f"{node.name} cannot write to its disk{detail}",
+                advice=_disk_remedy(node),
             )
-        elif free < 2 * needed:
+        # Warn early, while there is still room above the reserve.
+        elif free < 2 * reserve:
             yield Finding(
                 "disk_full",
-                "critical" if free < needed else "warning",
-                "node",
-                node.name,
-                f"the disk on {node.name} is nearly full: {free / limits.MIB:.0f} MiB free",
-                f"{_disk_remedy(node)}, or retain fewer events: `microos event retention --size "
-                "500MB`",
+                "critical" if free < reserve else "warning",
+                kind="node",
+                subject=node.name,
+                problem=f"the disk on {node.name} is nearly full: {free / limits.MIB:.0f} MiB free",
+                advice=(
+                    f"{_disk_remedy(node)}, or retain fewer events: "
+                    "`microos event retention --size 500MB`"
+                ),
             )
 
 
 def _check_disk_latency(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the disks on which a write is stuck, or on which completed writes were slow."""
     threshold = snapshot.thresholds.slow_disk
     for node in snapshot.nodes:
         latency = node.symptoms.sync_latency
-        pending = node.symptoms.sync_pending
+        pending_seconds = node.symptoms.sync_pending
         level: Level
-        if pending > max(DISK_STALL, threshold):
+        if pending_seconds > max(DISK_STALL, threshold):
             level = "critical"
-            symptom = f"has stalled: a write has been running for {pending:.0f} s"
-            since = snapshot.time - pending
+            symptom = f"has stalled: a write has been running for {pending_seconds:.0f} s"
+            since = snapshot.time - pending_seconds
         elif latency > threshold:
             level = "warning"
             symptom = f"is slow: an fsync takes {1000 * latency:.0f} ms"
-            since = 0.0
+            since = 0.0  # Unknown, so the evaluator uses the time at which it noticed.
         else:
             continue
         yield Finding(
             "slow_disk",
             level,
-            "node",
-            node.name,
-            f"the disk on {node.name} {symptom}",
-            "config changes, locks and events wait for the voters' disks; stop whatever "
-            "competes for this one, or move the data directory to an SSD",
-            since,
+            kind="node",
+            subject=node.name,
+            problem=f"the disk on {node.name} {symptom}",
+            advice=(
+                "config changes, locks and events wait for the voters' disks; stop whatever "
+                "competes for this one, or move the data directory to an SSD"
+            ),
+            since=since,
         )
 
 
@@ -397,11 +468,11 @@ def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "logged_problem",
                 "warning",
-                "node",
-                node.name,
-                f"{node.name} logged: {LogRecord(line.level, line.text, line.fields)}",
-                "run `microos logs --level warning` for details",
-                line.time - node.ahead,
+                kind="node",
+                subject=node.name,
+                problem=f"{node.name} logged: {LogRecord(line.level, line.text, line.fields)}",
+                advice="run `microos logs --level warning` for details",
+                since=line.time - node.ahead,
             )
 
 
@@ -416,37 +487,48 @@ def _check_voter_count(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "few_voters",
             _fragility_level(snapshot),
-            "cluster",
-            "",
-            "a single failure would make config changes and locks unavailable: only "
-            f"{format_names(snapshot.own.voters)} can vote",
-            "to survive one, run on three machines (see docs/deployment.md), or add daemons until "
-            f"there are three voters: {snapshot.join_command}",
+            kind="cluster",
+            subject="",
+            problem=(
+                "a single failure would make config changes and locks unavailable: only "
+                f"{format_names(snapshot.own.voters)} can vote"
+            ),
+            advice=(
+                "to survive one, run on three machines (see docs/deployment.md), or add daemons "
+                f"until there are three voters: {snapshot.join_command}"
+            ),
         )
 
 
 def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the voters that keep the Raft log only in memory."""
     voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
     diskless = [node.name for node in voters if not node.advert.durable]
     if not diskless:
         return
+
     level = _fragility_level(snapshot)
     at_risk = "config, locks and events"
     # Durable buckets can end up on diskless voters after a restore, or after all nodes with a
     # data directory have left the cluster.
     if snapshot.durable.keys:
         at_risk = f"durable buckets, {at_risk}"
+        # A cluster that has turned this requirement off has accepted the risk.
         if snapshot.durable.requires_data_dir:
             level = "critical"
     yield Finding(
         "no_data_directory",
         level,
-        "cluster",
-        "",
-        f"these voters have no data directory: {format_names(diskless)}; {at_risk} will be lost "
-        "if a majority of the voters stops",
-        "start nodes with a data directory, which will replace them as voters: "
-        f"{snapshot.join_command}",
+        kind="cluster",
+        subject="",
+        problem=(
+            f"these voters have no data directory: {format_names(diskless)}; {at_risk} will be "
+            "lost if a majority of the voters stops"
+        ),
+        advice=(
+            "start nodes with a data directory, which will replace them as voters: "
+            f"{snapshot.join_command}"
+        ),
     )
 
 
@@ -454,12 +536,16 @@ def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the region, or else the zone, that has a majority of the voters."""
     voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
     if len(voters) <= 2:
-        return
+        return  # No placement would survive a failure, which `_check_voter_count` reports.
+
     # A zone defaults to the node's host. A cluster on loopback isn't meant to outlive its machine.
     zones = [node.advert.zone for node in voters if not is_loopback_host(node.advert.zone)]
+    # Only a zone of the form `REGION/ZONE` names a region.
     regions = [region_of(zone) for zone in zones if "/" in zone]
     if len({region_of(node.advert.zone) for node in snapshot.nodes}) == 1:
         regions = []  # A single-region cluster isn't expected to survive a regional outage.
+
+    # The command is quoted in backticks, so this puts the variable in front of it.
     command = snapshot.join_command.replace("`", "`MICROOS_RING__ZONE=OTHER ", 1)
     for kind, places in (("region", regions), ("zone", zones)):
         for place, count in Counter(places).items():
@@ -467,12 +553,16 @@ def _check_voter_placement(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 yield Finding(
                     "voter_placement",
                     "warning",
-                    "cluster",
-                    "",
-                    f"{kind} {place} has {count} of {len(voters)} voters, so losing it would make "
-                    "config changes, locks and events unavailable",
-                    f"start nodes in at least three {kind}s; a single small node in the third "
-                    f"{kind} is enough: {command}",
+                    kind="cluster",
+                    subject="",
+                    problem=(
+                        f"{kind} {place} has {count} of {len(voters)} voters, so losing it would "
+                        "make config changes, locks and events unavailable"
+                    ),
+                    advice=(
+                        f"start nodes in at least three {kind}s; a single small node in the third "
+                        f"{kind} is enough: {command}"
+                    ),
                 )
                 return  # Spreading voters across regions also spreads them across zones.
 
@@ -482,11 +572,15 @@ def _check_other_clusters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "other_cluster",
             "warning",
-            "cluster",
-            "",
-            f"{node} uses the same cluster label and secret but belongs to a different cluster",
-            "choose one cluster to keep; stop the other cluster's nodes, empty their data "
-            f"directories, and start them with {snapshot.join_command}",
+            kind="cluster",
+            subject="",
+            problem=(
+                f"{node} uses the same cluster label and secret but belongs to a different cluster"
+            ),
+            advice=(
+                "choose one cluster to keep; stop the other cluster's nodes, empty their data "
+                f"directories, and start them with {snapshot.join_command}"
+            ),
         )
 
 
@@ -500,39 +594,50 @@ def _check_clocks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "clock_skew",
                 "warning",
-                "node",
-                name,
-                f"the clock on {name} is {abs(ahead - median):.1f} s {direction} the other nodes",
-                f"enable NTP: run `timedatectl set-ntp true` on the host running {name}",
+                kind="node",
+                subject=name,
+                problem=(
+                    f"the clock on {name} is {abs(ahead - median):.1f} s {direction} the other "
+                    "nodes"
+                ),
+                advice=f"enable NTP: run `timedatectl set-ntp true` on the host running {name}",
             )
 
 
 def _check_versions(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report mixed versions, and name the old nodes if they keep new features disabled."""
     own = snapshot.own
     versions = {node.usage.version for node in snapshot.nodes if node.usage}
+
     # A dead node's version may be unknown, and `_check_dead_nodes` already reports the node.
     reachable = {node.name for node in snapshot.nodes if node.state != "dead"}
+    # These nodes are too old for the cluster version to advance.
     held_by = [name for name in own.version_held_by if name in reachable]
+
     # A replaced node shares its successor's name, and its version may be unknown. Ignore it if the
     # cluster version is already the latest, since there is no upgrade to block.
     if held_by and own.cluster_version < CLUSTER_VERSION:
         yield Finding(
             "mixed_versions",
             "warning",
-            "cluster",
-            "",
-            "new features are disabled, because an older version of microos is running on "
-            f"{format_names(held_by)}",
-            "upgrade those nodes, one at a time",
+            kind="cluster",
+            subject="",
+            problem=(
+                "new features are disabled, because an older version of microos is running on "
+                f"{format_names(held_by)}"
+            ),
+            advice="upgrade those nodes, one at a time",
         )
     elif len(versions) > 1:
         yield Finding(
             "mixed_versions",
             "warning",
-            "cluster",
-            "",
-            f"nodes are running different versions of microos: {format_names(sorted(versions))}",
-            "upgrade all nodes to the latest version, one at a time",
+            kind="cluster",
+            subject="",
+            problem=(
+                f"nodes are running different versions of microos: {format_names(sorted(versions))}"
+            ),
+            advice="upgrade all nodes to the latest version, one at a time",
         )
 
 
@@ -544,11 +649,15 @@ def _check_open_files(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "open_files",
                 "warning",
-                "node",
-                node.name,
-                f"{node.name} has {node.usage.open_files} open files, close to its limit of "
-                f"{node.usage.files_max}",
-                "restart it with a higher limit: `ulimit -n 65536`, or `LimitNOFILE` in systemd",
+                kind="node",
+                subject=node.name,
+                problem=(
+                    f"{node.name} has {node.usage.open_files} open files, close to its limit of "
+                    f"{node.usage.files_max}"
+                ),
+                advice=(
+                    "restart it with a higher limit: `ulimit -n 65536`, or `LimitNOFILE` in systemd"
+                ),
             )
 
 
@@ -558,10 +667,10 @@ def _check_unknown(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "unknown",
             "warning",
-            "cluster",
-            "",
-            f"the state of {format_names(snapshot.unknown)} is unknown: {errors}",
-            "resolve the other problems first",
+            kind="cluster",
+            subject="",
+            problem=f"the state of {format_names(snapshot.unknown)} is unknown: {errors}",
+            advice="resolve the other problems first",
         )
 
 

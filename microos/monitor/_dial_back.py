@@ -100,10 +100,12 @@ class DialBack:
         """Return whether one of the peers can dial this node, and report any change."""
         kernel = self._kernel
         readiness = self._kernel.readiness
+
         # One peer is enough if all is well. A failure may be that peer's fault, so ask more.
         results = await self._ask(peers[:1])
         if results[0].dial_back != "ok":
             results = await self._ask(peers[:PEERS_ASKED])
+
         if any(result.dial_back == "ok" for result in results):
             if readiness.unreachable:
                 readiness.unreachable = ""
@@ -111,6 +113,9 @@ class DialBack:
                     kernel.telemetry.emit, "info", "node.reachable", address=kernel.local.address
                 )
             return True
+
+        # Only a conclusive failure is reported, and only once: `readiness.unreachable` holds the
+        # explanation until a dial-back succeeds.
         failures = [result for result in results if result.dial_back in _SYMPTOMS]
         if failures and not (readiness.unreachable or kernel.members.is_departing):
             readiness.unreachable = self._explain(failures[0])
@@ -171,21 +176,24 @@ class DialBack:
 
         An untrusted client could use this to scan ports. It therefore gets a dial only to its own
         host or to the address in its roster entry, which members dial anyway, and all of its
-        failures look alike and take equally long.
+        failures look alike and take equally long. An empty result means that no dial was made.
         """
         node_id = hello.node_id
         machine_id = registered_id(hello.node_id)
-        is_own = hello.address.host == source or hello.address == self._links.address_of(node_id)
-        if is_untrusted(node_id) and not is_own:
+        address = hello.address
+        is_own_address = address.host == source or address == self._links.address_of(node_id)
+        if is_untrusted(node_id) and not is_own_address:
             return ""
         if self._running[machine_id] >= CONCURRENT_MAX:
             return ""
+
         deadline = self._clock.now() + DIAL_BACK_TIMEOUT
         self._running[machine_id] += 1
         try:
             result = await check_tcp(
-                self._links, hello.address, node_id, PathRequest(), DIAL_BACK_TIMEOUT
+                self._links, address, node_id, PathRequest(), DIAL_BACK_TIMEOUT
             )
+            # This result supersedes any earlier failure, whatever it is.
             self._failures.pop(node_id, None)
             if result.outcome == "ok":
                 return "ok"
@@ -193,6 +201,8 @@ class DialBack:
                 # A quick failure would reveal that the port is closed rather than filtered.
                 await self._clock.sleep_until(deadline)
                 return "failed"
+
+            # Remember the failure for `doctor`, and forget the oldest one if there are too many.
             self._failures[node_id] = FailedDialBack(hello, source, self._clock.now())
             if len(self._failures) > FAILURES_MAX:
                 del self._failures[next(iter(self._failures))]

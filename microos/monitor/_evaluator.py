@@ -115,6 +115,7 @@ class HealthEvaluator:
         self._is_testing_network = False
         self._findings: list[Finding] = []
         self._seen: dict[tuple[str, str], float] = {}
+        """When each recent outage was last reported, as Unix time, keyed by check and subject."""
 
     async def findings(self, timeout: float, *, test_network: bool) -> list[Finding]:
         """Return the current findings. See `Monitor.findings`."""
@@ -192,22 +193,27 @@ class HealthEvaluator:
         """Update the findings from the latest snapshot and the latest network test."""
         assert self._snapshot is not None
         snapshot = self._snapshot
+
+        # The network is tested less often than snapshots are taken, so add the last test's results,
+        # unless they are so old that they may no longer be true.
         network = self._network_results
         if self._clock.now() - network.started < 2 * NETWORK_TEST_INTERVAL:
             reports = current_reports(network.reports, self._kernel.members.all())
             snapshot = replace(snapshot, reachability=reports, asked_to_test=network.asked)
 
         # A finding keeps the time that it was first given, so that it doesn't look new every time.
+        # A new one has the time that its rule gives it or, if that is 0, the time of the snapshot.
         first_found = {
             (each.check, each.subject): each.since
             for each in self._findings
             if each.check not in DATED_CHECKS
         }
         findings = []
-        for each in diagnose(replace(snapshot, seen=self._seen)):
-            since = first_found.get((each.check, each.subject), each.since or snapshot.time)
-            links = each.links or (subject_link(each.kind, each.subject),)
-            findings.append(replace(each, since=since, links=links))
+        for finding in diagnose(replace(snapshot, seen=self._seen)):
+            key = (finding.check, finding.subject)
+            since = first_found.get(key, finding.since or snapshot.time)
+            links = finding.links or (subject_link(finding.kind, finding.subject),)
+            findings.append(replace(finding, since=since, links=links))
         self._findings = findings
         self._remember_outages(snapshot.time)
 
@@ -234,23 +240,28 @@ class HealthEvaluator:
             self._is_testing_network = False
 
     async def _test_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
+        """Have every node test its paths, and update the findings with the results."""
         started = self._clock.now()
         before = self._processes()
+
+        # Other members forward the request to the nodes that didn't respond to this one.
         unreached = [node.name for node in snapshot.nodes if node.usage is None]
         reports: dict[str, ReachabilityReport] = {}
         with suppress(MicroosError):  # The nodes are reported as untested.
             wait = NETWORK_TEST_WAIT_FACTOR * timeout
             reports = await self._node.reports.run_network_tests(unreached, wait)
+
         # A node that was stopped or restarted in the meantime wasn't expected to respond.
         after = self._processes()
-        changed = {name for name, _ in before ^ after}
+        changed = {name for name, _boot in before ^ after}
+        unchanged = {name for name, _boot in before & after}
         reports = without_targets(reports, changed)
-        unchanged = {name for name, _ in before & after}
         asked = frozenset(node.name for node in snapshot.nodes if node.state != "dead") & unchanged
+
         # Tests can overlap, and a slow one must not overwrite the results of a later one.
         if started >= self._network_results.started:
             self._network_results = _NetworkResults(
-                started, reports, asked, _network_symptoms(snapshot)
+                started=started, reports=reports, asked=asked, symptoms=_network_symptoms(snapshot)
             )
             self._diagnose()
 

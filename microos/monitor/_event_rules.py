@@ -20,12 +20,16 @@ def _check_failing_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "failing_events",
                 "warning",
-                "group",
-                group.name,
-                f"consumer group {group.name} is failing to handle "
-                f"{pluralize(group.failing, 'event')}",
-                f"run `microos event failing {group.name}` to see the payloads and errors, then "
-                "fix the handler or skip the events",
+                kind="group",
+                subject=group.name,
+                problem=(
+                    f"consumer group {group.name} is failing to handle "
+                    f"{pluralize(group.failing, 'event')}"
+                ),
+                advice=(
+                    f"run `microos event failing {group.name}` to see the payloads and errors, "
+                    "then fix the handler or skip the events"
+                ),
             )
 
 
@@ -35,42 +39,59 @@ def _check_dead_letters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "dead_letters",
                 "warning",
-                "group",
-                group.name,
-                f"consumer group {group.name} has {pluralize(group.dead_letters, 'dead letter')}",
-                f"run `microos event dead-letters {group.name}` to see the payloads and errors, "
-                f"then retry or skip the events; `microos event discard {group.name}` skips all",
+                kind="group",
+                subject=group.name,
+                problem=(
+                    f"consumer group {group.name} has "
+                    f"{pluralize(group.dead_letters, 'dead letter')}"
+                ),
+                advice=(
+                    f"run `microos event dead-letters {group.name}` to see the payloads and "
+                    f"errors, then retry or skip the events; `microos event discard {group.name}` "
+                    "skips all"
+                ),
             )
 
 
 def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the groups whose events are waiting, with no consumers or with ones that are slow."""
     for group in snapshot.groups:
         if group.lag and not group.consumers:
             yield Finding(
                 "consumer_lag",
                 "warning",
-                "group",
-                group.name,
-                f"consumer group {group.name} has no consumers and a lag of "
-                f"{pluralize(group.lag, 'event')}",
-                f"start the consuming service, or run `microos event delete-group {group.name}`",
-                group.oldest,
+                kind="group",
+                subject=group.name,
+                problem=(
+                    f"consumer group {group.name} has no consumers and a lag of "
+                    f"{pluralize(group.lag, 'event')}"
+                ),
+                advice=(
+                    f"start the consuming service, or run `microos event delete-group {group.name}`"
+                ),
+                since=group.oldest,
             )
-        # Events that are being retried have a finding of their own, and would be the oldest.
         elif group.stuck:
+            # `_check_failing_events` reports the events that are being retried. They would be the
+            # oldest, and so make the group look as if it were falling behind.
             continue
+        # `oldest` is when the oldest unhandled event was published, or 0 if there is none.
         elif group.oldest and _is_group_behind(group, snapshot):
             yield Finding(
                 "consumer_lag",
                 "warning",
-                "group",
-                group.name,
-                f"consumer group {group.name} is stuck or falling behind: it has a lag of "
-                f"{pluralize(group.lag, 'event')}, and the oldest has waited for "
-                f"{snapshot.time - group.oldest:.0f} s",
-                f"check whether a handler hangs on {format_names(group.consumers)}; if they are "
-                "only slow, start more instances of the consuming service",
-                group.oldest,
+                kind="group",
+                subject=group.name,
+                problem=(
+                    f"consumer group {group.name} is stuck or falling behind: it has a lag of "
+                    f"{pluralize(group.lag, 'event')}, and the oldest has waited for "
+                    f"{snapshot.time - group.oldest:.0f} s"
+                ),
+                advice=(
+                    f"check whether a handler hangs on {format_names(group.consumers)}; if they "
+                    "are only slow, start more instances of the consuming service"
+                ),
+                since=group.oldest,
             )
 
 

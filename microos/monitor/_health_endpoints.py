@@ -99,28 +99,34 @@ class HealthEndpoints:
         return None
 
     def _own_status(self) -> WorkerStatus:
+        """Return this process's status. Each problem is a message, or empty if there is none."""
         kernel = self._kernel
-        own = kernel.readiness
-        readiness = self._reports.readiness()
-        # This process may run the data directory's member as a second node, whose problems count.
-        member = own.member or own
-        fault = own.fault() or member.fault()
-        outage = own.outage() or member.outage()
+        own_node = kernel.readiness
+        report = self._reports.readiness()
+
+        # This process may run the data directory's member as a second node, whose problems count
+        # too. If a sibling runs it, that sibling reports them, and we only have our own node.
+        member_node = own_node if own_node.member is None else own_node.member
+        fault = own_node.fault() or member_node.fault()
+        outage = own_node.outage() or member_node.outage()
+
         phase = kernel.members.health.phase
-        runs_hooks = kernel.tasks.holds_application
-        if not member.is_ready:
+        is_application_starting = kernel.tasks.holds_application
+        if not member_node.is_ready:
             starting = "the data directory's member is starting"
-        elif runs_hooks:
+        elif is_application_starting:
             starting = "the application is starting"
         else:
             starting = ""
-        unready = fault or readiness.summary or starting
+
+        # Each endpoint gives only one reason, so the more fundamental problem goes first: a broken
+        # node or disk can cause all the others, and a lost quorum can make health checks fail.
         return WorkerStatus(
-            unready,
-            outage=fault or outage or readiness.failing,
-            has_started=phase != "starting" and not runs_hooks,
+            unready=fault or report.summary or starting,
+            outage=fault or outage or report.failing,
+            has_started=phase != "starting" and not is_application_starting,
             is_stopping=phase == "draining",
-            runs_member=own.member is not None,
+            runs_member=own_node.member is not None,
         )
 
     async def _serve(self, call: IncomingCall) -> bytes:

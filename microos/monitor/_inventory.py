@@ -294,11 +294,14 @@ class Inventory:
         for name in sorted({*expected, *losses}):
             if self._catalog.instances(name):
                 continue
+
+            # An outage may be recorded in the log, observed by this node, or both. The log wins,
+            # unless our replica is stale and may still show an earlier outage.
             entry = expected.get(name)
             loss = losses.get(name)
-            # A stale replica may still show an earlier outage than the one that we observed.
             prefers_observation = is_stale and loss is not None
             if entry is not None and entry.down_since and not prefers_observation:
+                # The leader only records an outage once it has outlasted `RESTART_GRACE`.
                 yield Outage(
                     "service", name, entry.down_since, is_overdue=True, last_node=entry.last_node
                 )
@@ -307,7 +310,8 @@ class Inventory:
                 if has_lasted and entry is None and not is_stale:
                     continue  # The leader has had time to record the service, and hasn't.
                 is_overdue = loss.is_crash or has_lasted
-                yield Outage("service", name, self.to_wall(loss.at), is_overdue, loss.last_node)
+                since = self.to_wall(loss.at)
+                yield Outage("service", name, since, is_overdue, last_node=loss.last_node)
 
     def voter_states(self) -> Iterator[tuple[ExpectedVoter, Literal["up", "retired"] | Outage]]:
         """Yield each expected voter with its state. Cost: O(voters × members).
@@ -380,10 +384,13 @@ class Inventory:
         await self._forget(ForgetOutage("service", service), timeout / 2)
 
     async def forget_node(self, node: str, timeout: float) -> None:
-        """See `Monitor.forget_node`."""
+        """Remove a dead node from the inventory and from gossip. See `Monitor.forget_node`."""
         kernel = self._kernel
         kernel.access.require_scope("forget.node", FORGET_SCOPE)
         await kernel.log.barrier(timeout=timeout / 2)
+
+        # `node` is a name or an ID, and several nodes may have had the same name. Gossip and the
+        # inventory may each know some that the other doesn't.
         members = [m for m in kernel.members.all() if node in (m.name, m.node_id)]
         dead_ids = [member.node_id for member in members if member.state is MemberState.DEAD]
         voter_ids = [
@@ -392,16 +399,16 @@ class Inventory:
             if node in (voter.name, voter.node_id)
         ]
         self._require_forgettable(node, members, {*dead_ids, *voter_ids})
+
         for node_id in voter_ids:
             await self._forget(ForgetOutage("node", node_id), timeout / 2)
+
         # Gossip may have dropped a node while we waited for the commits.
         listed_ids = {member.node_id for member in kernel.members.all()}
         for node_id in dead_ids:
-            if (
-                node_id in listed_ids
-                and not is_untrusted(node_id)
-                and not kernel.local.is_untrusted
-            ):
+            # Untrusted clients take no part in gossip, so they can't forget or be forgotten there.
+            are_both_trusted = not is_untrusted(node_id) and not kernel.local.is_untrusted
+            if node_id in listed_ids and are_both_trusted:
                 kernel.members.forget(node_id)
 
     def _require_forgettable(

@@ -98,27 +98,42 @@ class InventoryRecorder:
                 self._notify()  # Retry if the command failed.
 
     def _difference(self) -> UpdateInventory:
-        """Return the command that would bring the inventory in line with gossip."""
+        """Return the command that would bring the inventory in line with gossip.
+
+        This also sets `_due` for the outages that are too recent to record, and removes the IDs
+        that need no further command from `_force_removed`.
+        """
         wall = self._clock.wall()
         running = self._unrecorded_services()
         down = self._unrecorded_losses()
         voters = list(self._unrecorded_voters())
+
         voters_down = []
         retired = []
-        force_removed = self._force_removed
-        self._force_removed = set()
+        still_to_mark: set[str] = set()
         for voter, state in self._inventory.voter_states():
             if state == "retired":
                 retired.append(voter.node_id)
             elif not isinstance(state, Outage):
-                continue
-            elif voter.is_durable and voter.node_id in force_removed:
-                # Like a voter without a data directory, it retires once it has lost its vote.
+                continue  # The voter is up.
+            elif voter.is_durable and voter.node_id in self._force_removed:
+                # It can't return, so mark it like a voter without a data directory, which retires
+                # once it has lost its vote.
                 voters.append(replace(voter, is_durable=False))
-                self._force_removed.add(voter.node_id)  # The command may yet fail.
+                still_to_mark.add(voter.node_id)
             elif not voter.down_since and self._has_lasted(wall - state.since):
+                # The inventory still lists it as running.
                 voters_down.append((voter.node_id, state.since))
-        return UpdateInventory(running, tuple(voters), down, tuple(voters_down), tuple(retired))
+
+        # The command may yet fail, so keep these IDs until the inventory shows the mark.
+        self._force_removed = still_to_mark
+        return UpdateInventory(
+            running=running,
+            voters=tuple(voters),
+            down=down,
+            voters_down=tuple(voters_down),
+            retired=tuple(retired),
+        )
 
     def _unrecorded_losses(self) -> tuple[tuple[str, float, str], ...]:
         inventory = self._inventory

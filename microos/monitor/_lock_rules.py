@@ -47,6 +47,7 @@ def _is_overdue(usage: LockUsage, threshold: float) -> bool:
 
 
 def check_locks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the most urgent stuck locks, each with the command that would release it."""
     stuck = _stuck_locks(snapshot.locks, snapshot.lock_settings)
     for usage, is_blocking in islice(stuck, REPORTED_LOCKS_MAX):
         owner = usage.owner
@@ -58,19 +59,23 @@ def check_locks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
         if is_blocking and owner.waiters:
             problem += f", which blocks {pluralize(owner.waiters, 'waiter')}"
+        # Nobody is waiting right now, so the lock is contended because others have given up.
         elif is_blocking:
             problem += f", and {pluralize(usage.gave_up, 'waiter')} gave up"
+
         command = ["microos", "unlock", owner.name, str(owner.token)]
         if owner.namespace != "default":
             command += ["--namespace", owner.namespace]
         yield Finding(
             "lock_held",
             "warning",
-            "lock",
-            subject,
-            problem,
-            f"if the holder hangs, restart it or run `{shlex.join(command)}`; if it is meant to "
-            "hold the lock this long, pass `warn_after` when acquiring it",
+            kind="lock",
+            subject=subject,
+            problem=problem,
+            advice=(
+                f"if the holder hangs, restart it or run `{shlex.join(command)}`; if it is meant "
+                "to hold the lock this long, pass `warn_after` when acquiring it"
+            ),
             since=snapshot.time - usage.age,
             links=(FindingLink("Lock", f"#/locks?{urlencode({'name': owner.name})}"),),
         )

@@ -96,11 +96,13 @@ def check_network(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "network_untested",
             "warning",
-            "cluster",
-            "",
-            f"the network paths from {format_names(untested)} were not tested, because no test "
-            "results arrived in time",
-            "run `microos doctor` again, with a `--timeout` of at least 5 s",
+            kind="cluster",
+            subject="",
+            problem=(
+                f"the network paths from {format_names(untested)} were not tested, because no test "
+                "results arrived in time"
+            ),
+            advice="run `microos doctor` again, with a `--timeout` of at least 5 s",
         )
 
 
@@ -140,7 +142,9 @@ def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Findin
         worst = worst_first[0]
         level: Level = "critical" if worst.is_critical else "warning"
         problem = f"{listed}; the likely cause is {description}"
-        yield Finding("network_path", level, "node", worst.target, problem, remedy)
+        yield Finding(
+            "network_path", level, kind="node", subject=worst.target, problem=problem, advice=remedy
+        )
 
 
 class _PathFailure(NamedTuple):
@@ -154,8 +158,9 @@ class _PathFailure(NamedTuple):
 
 def _path_failures(reports: Mapping[str, ReachabilityReport]) -> Iterator[_PathFailure]:
     """Group the failed tests by target and cause."""
+    # The reports are by tester, so regroup their results by the target's name and address.
     by_target: dict[tuple[str, Address], dict[str, PathResult]] = defaultdict(dict)
-    blocked: set[tuple[str, str]] = set()
+    blocked: set[tuple[str, str]] = set()  # The (tester, target) pairs for which TCP failed.
     for tester, report in sorted(reports.items()):
         for path in report.paths:
             by_target[path.name, path.address][tester] = path
@@ -164,6 +169,8 @@ def _path_failures(reports: Mapping[str, ReachabilityReport]) -> Iterator[_PathF
 
     sources = _observed_sources(reports)
     for (target, address), paths in sorted(by_target.items()):
+        # A target whose connections come from other hosts than it advertises is probably behind
+        # NAT.
         seen_as = _translated_sources(address, paths, sources[target])
         testers_by_cause: dict[str, list[str]] = defaultdict(list)
         for tester, path in paths.items():
@@ -179,8 +186,16 @@ def _path_failures(reports: Mapping[str, ReachabilityReport]) -> Iterator[_PathF
 def _describe_failure(
     cause: str, testers: list[str], paths: Mapping[str, PathResult], seen_as: list[str]
 ) -> _PathFailure:
-    """Describe why `testers` can't reach a target. `paths` has all tests of it, by tester."""
+    """Describe why `testers` can't reach a target.
+
+    Args:
+        cause: A key of `CAUSES`.
+        paths: All tests of the target, including those that succeeded, keyed by tester.
+        seen_as: The hosts that the target's connections come from, if they suggest NAT.
+    """
+    # All of the tests have the same target, so any of them gives its name and address.
     path = paths[testers[0]]
+
     protocol = "UDP" if cause.startswith("udp") else "TCP"
     # Gossip falls back to TCP, and a slow connection still works.
     blocks_traffic = protocol == "TCP" and cause != "slow"
@@ -247,18 +262,23 @@ def diagnose_missing_services(reports: Mapping[str, ReachabilityReport]) -> Iter
         yield Finding(
             "no_instance",
             "warning",
-            "cluster",
-            "",
-            f"calls from {format_names(callers)} are failing, because they find no live instance "
-            f"of {format_names(services)}",
-            "start an instance; if one is running, it is cut off from the cluster, so check its "
-            "log, `seeds`, credentials, firewall and MTU",
+            kind="cluster",
+            subject="",
+            problem=(
+                f"calls from {format_names(callers)} are failing, because they find no live "
+                f"instance of {format_names(services)}"
+            ),
+            advice=(
+                "start an instance; if one is running, it is cut off from the cluster, so check "
+                "its log, `seeds`, credentials, firewall and MTU"
+            ),
         )
 
 
 def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Yield findings about processes that were turned away, and so aren't members."""
     for reason, cause in (_HANDSHAKE_FAILURES | _ADMISSION_FAILURES).items():
+        # There is one finding per reason, which combines the rejections on all nodes.
         hosts = set()
         rejecters = set()
         oldest_age = 0.0
@@ -273,6 +293,7 @@ def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
         process = f"a process on {format_names(sorted(hosts))}"
         nodes = format_names(sorted(rejecters))
+        # A failed handshake only lets us guess the cause, whereas a denied admission states it.
         if reason in _HANDSHAKE_FAILURES:
             problem = (
                 f"{process} keeps failing to authenticate with {nodes}; the likely cause is {cause}"
@@ -288,4 +309,12 @@ def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "`microos cluster token`; otherwise, stop it"
             )
         since = snapshot.time - oldest_age
-        yield Finding("rejected_join", "warning", "cluster", "", problem, advice, since)
+        yield Finding(
+            "rejected_join",
+            "warning",
+            kind="cluster",
+            subject="",
+            problem=problem,
+            advice=advice,
+            since=since,
+        )

@@ -194,22 +194,31 @@ class ReachabilityTester:
         self._round = None
 
     def _targets(self, unheard: tuple[str, ...], missing: list[str]) -> dict[NodeId, PathResult]:
-        """Return a blank result for each node that is worth testing, the most suspicious first."""
+        """Return a blank result for each node that is worth testing, the most suspicious first.
+
+        Args:
+            unheard: The names of the members that gossip has trouble with.
+            missing: The services for which this node's calls have found no instance.
+        """
         members = self._kernel.members.all()
         instances = self._routing.statistics().instances
         called = {instance.node for instance in instances}
-        failures = {each.hello.node_id: each for each in self.dial_back.failures()}
+        failed_dial_backs = {each.hello.node_id: each for each in self.dial_back.failures()}
 
         # An instance that is cut off entirely is declared dead, and disappears from the router.
         lost: list[GossipMember] = []
         for service in missing:
             lost += _lost_host(service, members)
+
+        # A live peer is suspicious if our calls to it, gossip with it or its dial-back have failed.
         candidates = self._candidates(called)
         failing = {instance.node for instance in instances if instance.suspect}
         troubled = [each for each in candidates if each.node_id in failing or each.name in unheard]
-        troubled += [each for each in candidates if each.node_id in failures]
+        troubled += [each for each in candidates if each.node_id in failed_dial_backs]
+
+        # The order matters, because the caller only tests the first `TARGETS_MAX`.
         nodes: list[Hello | GossipMember] = [
-            *self._undialable(failures.values())[:TARGETS_PER_KIND],
+            *self._undialable(failed_dial_backs.values())[:TARGETS_PER_KIND],
             *lost,
             *troubled,
             *self._routine_sample(candidates, called),
@@ -219,11 +228,11 @@ class ReachabilityTester:
         lost_ids = {member.node_id for member in lost}
         targets = {}
         for node in nodes:
-            failure = failures.get(node.node_id)
+            failure = failed_dial_backs.get(node.node_id)
             targets[node.node_id] = PathResult(
                 node.name,
                 node.address,
-                TcpResult("ok"),
+                TcpResult("ok"),  # A placeholder, which `_test_path` replaces.
                 is_called=node.node_id in called or node.node_id in lost_ids,
                 seen_from=failure.source if failure else "",
             )
@@ -273,9 +282,12 @@ class ReachabilityTester:
         """Fill in a blank result. Both protocols also send a large message, to test the MTU."""
         kernel = self._kernel
         request = PathRequest(padding=bytes(LARGE_FRAME))
+
+        # Leaves and untrusted clients don't gossip over UDP, so it needn't work for them.
         is_leaf = kernel.members.address_book.is_leaf(kernel.node_id)
         uses_udp = not (is_leaf or kernel.local.is_untrusted or is_untrusted(node_id))
-        echoed: list[int] = []
+        echoed: list[int] = []  # The payload sizes that have made the round trip.
+        small = 0
         large = kernel.settings.gossip.datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG
 
         async def echo(size: int) -> None:
@@ -284,11 +296,13 @@ class ReachabilityTester:
 
         async with trio.open_nursery() as nursery:
             if uses_udp:
-                nursery.start_soon(echo, 0)
+                nursery.start_soon(echo, small)
                 nursery.start_soon(echo, large)
             tcp = await check_tcp(self._links, path.address, node_id, request, NETWORK_TEST_TIMEOUT)
+            # If TCP works or merely stalls, the echoes add to the diagnosis. After any other
+            # failure, the finding about TCP will cover UDP as well, so stop waiting for them.
             if tcp.outcome not in ("ok", "mtu", "stalled"):
-                nursery.cancel_scope.cancel()  # The finding about TCP will cover UDP as well.
+                nursery.cancel_scope.cancel()
                 uses_udp = False
 
         udp: UdpOutcome

@@ -143,44 +143,62 @@ class HealthReports:
         self._routing = routing
         self._kv = kv
         self._reachability = ReachabilityTester(kernel, routing)
+
+        # Each query both serves its endpoint and asks it of the other nodes. `attribute` limits an
+        # untrusted client's response to what it may say about itself.
         self._checks_query = ClusterQuery[list[CheckResult]](
             kernel,
             CHECKS,
             self._handle_checks,
-            list[CheckResult],
-            "health",
-            "microos:service:read",
+            of=list[CheckResult],
+            operation="health",
+            scope="microos:service:read",
             attribute=lambda checks, client: [
                 each for each in checks if kernel.members.may_announce(client.node_id, each.service)
             ],
         )
         self.usage_query = ClusterQuery[ResourceUsage](
-            kernel, USAGE, self._handle_usage, ResourceUsage, "status", "microos:node:read"
+            kernel,
+            USAGE,
+            self._handle_usage,
+            of=ResourceUsage,
+            operation="status",
+            scope="microos:node:read",
         )
         self.denials_query = ClusterQuery[_CountedDenials](
             kernel,
             DENIALS,
             self._handle_denials,
-            _CountedDenials,
-            "policy.denials",
-            "microos:policy:read",
+            of=_CountedDenials,
+            operation="policy.denials",
+            scope="microos:policy:read",
         )
         # The reports stay encoded, so that each can be validated on its own.
         self.reachability_query = ClusterQuery[dict[str, bytes]](
             kernel,
             REACHABILITY,
             self._handle_reachability,
-            dict[str, bytes],
-            "doctor",
-            "microos:node:read",
+            of=dict[str, bytes],
+            operation="doctor",
+            scope="microos:node:read",
             attribute=lambda reports, client: {client.name: reports.get(client.name, b"")},
+            # An untrusted client may neither see nor supply the list of unreached nodes.
             redact=lambda body: encode(()),
         )
         self.symptoms_query = ClusterQuery[UsageAndSymptoms](
-            kernel, SYMPTOMS, self._handle_symptoms, UsageAndSymptoms, "doctor", "microos:node:read"
+            kernel,
+            SYMPTOMS,
+            self._handle_symptoms,
+            of=UsageAndSymptoms,
+            operation="doctor",
+            scope="microos:node:read",
         )
+
         kernel.transport.links.serve_reachability_tests(self._reachability.serve_test)
         kernel.members.gossip.on_echo(self._reachability.receive_echo)
+
+        # The dial-back check starts once this node has a peer and is listed as one that others
+        # dial. Either can happen first.
         self._has_peer = False
         self._is_dial_back_started = False
         kernel.telemetry.subscribe(LinkUp, self._start_dial_back)
@@ -208,12 +226,15 @@ class HealthReports:
         """
         phase = self._kernel.members.health.phase
         checks = self._checks.results()
-        failed = {
+        notes_by_problem = {
             f"health check {result.service}.{result.name} is failing": result.note
             for result in checks
             # Ignore database checks, since queries can be routed through another node.
             if result.state == "critical" and not result.service.startswith("db.")
         }
+
+        # The reason may quote addresses and exceptions. The summary must not, because anyone may
+        # ask for it. Both end up empty if nothing is wrong.
         if phase == "starting":
             reason = self._kernel.readiness.reason() or "not ready yet"
             summary = "the node is starting; `microos status` says what it is waiting for"
@@ -222,9 +243,11 @@ class HealthReports:
         elif reason := self._kernel.readiness.missing_data():
             summary = "the node lacks some of its data; `microos status` says which"
         else:
-            reason = "; ".join(f"{problem}: {note}" for problem, note in failed.items())
-            summary = "; ".join(failed)
-        return Readiness(reason, summary, checks, "; ".join(failed))
+            reason = "; ".join(f"{problem}: {note}" for problem, note in notes_by_problem.items())
+            summary = "; ".join(notes_by_problem)
+        return Readiness(
+            reason=reason, summary=summary, checks=checks, failing="; ".join(notes_by_problem)
+        )
 
     async def query_checks(
         self, service: str, nodes: Collection[str] | None, timeout: float
@@ -314,11 +337,12 @@ class HealthReports:
             for each in responses.values():
                 reports.update(each)
 
+        # Only members forward the request, and they run their own tests in the meantime.
         async with trio.open_nursery() as nursery:
             if linked and not kernel.settings.client:
                 nursery.start_soon(forward)
-            own = await self._reachability.report(self._unheard())
-        return encode({**reports, self._kernel.name: encode(own)})
+            own_report = await self._reachability.report(self._unheard())
+        return encode({**reports, self._kernel.name: encode(own_report)})
 
     async def _handle_checks(self, call: IncomingCall) -> bytes:
         return encode(self._checks.results())
@@ -339,17 +363,27 @@ class HealthReports:
     async def _resource_usage(
         self, *, reads_disk: bool = True, has_handlers: bool = True
     ) -> ResourceUsage:
+        """Return what this process is using, and why the node isn't ready, if it isn't.
+
+        Args:
+            reads_disk: Whether to ask the disk for its size and free space, which may be slow.
+            has_handlers: Whether to include the statistics of the request handlers.
+        """
         kernel = self._kernel
-        free = size = 0.0
+        free = size = 0.0  # Zero stands for a disk that is absent, unreadable or wasn't asked.
         if reads_disk and kernel.settings.data_dir is not None:
             with suppress(OSError):
                 free, size = await kernel.runtime.disk.space()
+
         metrics = kernel.telemetry.metrics.by_name
         families = [*process.collect(), metrics["microos_loop_delay_seconds"].collect()]
         if has_handlers:
             families.append(metrics["microos_handler_duration_seconds"].collect())
+        usage = usage_from_metrics(kernel.name, {family.name: family for family in families})
+
+        # Add the fields that don't come from metrics.
         return msgspec.structs.replace(
-            usage_from_metrics(self._kernel.name, {family.name: family for family in families}),
+            usage,
             disk_free=free,
             disk_size=size,
             version=microos_version(),

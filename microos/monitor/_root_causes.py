@@ -89,6 +89,7 @@ class _RootCauses:
         self._checks = {finding.check for finding in findings}
         self._dead_nodes = [each.subject for each in findings if each.check == "node_down"]
         self._down_services = {each.subject for each in findings if each.check == "service_down"}
+        # The name of the node that ran the last instance of each service that is down.
         self._last_hosts = {
             outage.name: outage.last_node
             for outage in snapshot.outages
@@ -112,10 +113,13 @@ class _RootCauses:
             case "replacement_paused":
                 return "no_leader" in self._checks
             case "node_down":
+                # A critical one means that the cluster itself depends on the node, which the
+                # finding about its service wouldn't say.
                 ran_down_service = subject in self._last_hosts.values()
                 is_minor = finding.level != "critical"
                 return "no_leader" in self._checks or (ran_down_service and is_minor)
             case "consumer_lag":
+                # A backlog is only explained if nothing is working on it, and its service is down.
                 return any(
                     group.service in self._down_services and not group.consumers
                     for group in self._snapshot.groups
@@ -126,6 +130,7 @@ class _RootCauses:
                 is_unserved = any(each.name == subject and not each.has_workers for each in counts)
                 return is_unserved and service_of(subject) in self._down_services
             case check:
+                # This leaves the loss of redundancy that the dead nodes account for.
                 return check in self._explained_risks
 
     def amend(self, finding: Finding) -> Finding:
@@ -133,7 +138,7 @@ class _RootCauses:
         snapshot = self._snapshot
         note = ""
         if finding.check == "no_leader":
-            # The advice already names the voters.
+            # The `node_down` findings were omitted. The advice already names the dead voters.
             non_voters = [name for name in self._dead_nodes if name not in snapshot.own.voters]
             if non_voters:
                 note = f"; also restart {format_names(non_voters)}"
@@ -141,6 +146,7 @@ class _RootCauses:
         elif finding.check == "service_down":
             note = _cut_off_hint([self._last_hosts[finding.subject]], snapshot)
         elif finding.check == "node_down":
+            # This stands in for the omitted `under_replicated` and `quorum_at_risk` findings.
             if self._explained_risks and finding.level == "critical":
                 note = "; one more failure could block writes or lose data, so stop no other node"
             note += _cut_off_hint([finding.subject], snapshot)

@@ -48,11 +48,11 @@ def _check_outages(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "service_down",
                 "critical",
-                "service",
-                name,
-                problem,
-                f"start it or, if it has been retired, run `microos forget service {name}`",
-                outage.since,
+                kind="service",
+                subject=name,
+                problem=problem,
+                advice=f"start it or, if it has been retired, run `microos forget service {name}`",
+                since=outage.since,
             )
 
 
@@ -76,12 +76,12 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "health_check",
                 "critical" if service.critical else "warning",
-                "service",
-                name,
-                f"service {name} is {state} on "
+                kind="service",
+                subject=name,
+                problem=f"service {name} is {state} on "
                 f"{pluralize(service.critical or service.warning, 'node')}"
                 + _describe_checks(snapshot, name),
-                f"run `microos health {name}`",
+                advice=f"run `microos health {name}`",
             )
 
 
@@ -95,13 +95,17 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             yield Finding(
                 "crash_loop",
                 "warning",
-                "service",
-                service,
-                f"{service} has crashed {len(times)} times in the last "
-                f"{RECENT_WINDOW / 60:.0f} minutes",
-                "investigate why its processes are dying; "
-                f"`microos services {service} --history` lists the recent restarts",
-                times[-1],
+                kind="service",
+                subject=service,
+                problem=(
+                    f"{service} has crashed {len(times)} times in the last "
+                    f"{RECENT_WINDOW / 60:.0f} minutes"
+                ),
+                advice=(
+                    "investigate why its processes are dying; "
+                    f"`microos services {service} --history` lists the recent restarts"
+                ),
+                since=times[-1],
             )
 
 
@@ -109,28 +113,36 @@ def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Judge each endpoint and route separately, so that a busy one can't hide a broken one."""
     is_failing = partial(_is_failing, rate=snapshot.thresholds.error_rate)
     history = {**snapshot.calls.endpoints, **snapshot.calls.routes}
-    services = _latest_calls_by_service(history, snapshot)
+    calls_by_service = _latest_calls_by_service(history, snapshot)
+
+    # There is one finding for each service with a failing endpoint, highest error rate first.
     totals = {
         service: _total(endpoints.values())
-        for service, endpoints in services.items()
+        for service, endpoints in calls_by_service.items()
         if any(map(is_failing, endpoints.values()))
     }
-    for service in sorted(totals, key=lambda name: -totals[name].errors / totals[name].count):
-        failing = {name: calls for name, calls in services[service].items() if is_failing(calls)}
+    worst_first = sorted(totals, key=lambda name: -totals[name].errors / totals[name].count)
+    for service in worst_first:
+        endpoints = calls_by_service[service]
+        failing = {name: calls for name, calls in endpoints.items() if is_failing(calls)}
         failing_total = _total(failing.values())
+
+        # Quote the whole service's error rate only if that is over the threshold too. Otherwise it
+        # would make the problem look harmless.
         if is_failing(totals[service]):
             problem = _describe_errors(totals[service], service)
             problem += f": the errors come from {format_names(failing)}"
         else:
             problem = _describe_errors(failing_total, format_names(failing))
+
         command, links = _failed_traces(service, snapshot)
         yield Finding(
             "error_rate",
             "critical" if failing_total.errors >= ERRORS_CRITICAL else "warning",
-            "service",
-            service,
-            problem,
-            f"check the failed traces for the cause: `{command}`",
+            kind="service",
+            subject=service,
+            problem=problem,
+            advice=f"check the failed traces for the cause: `{command}`",
             since=min(_since(history[name], is_failing) for name in failing),
             links=links,
         )
@@ -256,12 +268,14 @@ def _slow_instance_finding(
     return Finding(
         "slow_instance",
         "warning",
-        "service",
-        service,
-        f"{service} is slow on {node}: calls typically take {median_ms:.0f} ms, "
-        f"while 90% take less than {max(1, 1000 * sibling_tail):.0f} ms on its siblings",
-        f"check the CPU, the logs and the dependencies of {node}, or restart it",
-        since,
+        kind="service",
+        subject=service,
+        problem=(
+            f"{service} is slow on {node}: calls typically take {median_ms:.0f} ms, while 90% take "
+            f"less than {max(1, 1000 * sibling_tail):.0f} ms on its siblings"
+        ),
+        advice=f"check the CPU, the logs and the dependencies of {node}, or restart it",
+        since=since,
         links=(traces, subject_link("service", service), subject_link("node", node)),
     )
 
@@ -295,12 +309,16 @@ def _check_circuits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         yield Finding(
             "open_circuit",
             "warning",
-            "service",
-            service,
-            f"circuit open for {format_names(endpoints)} on {format_names(instances)}: calls "
-            f"from {format_names(callers)} timed out or were shed",
-            f"check whether {format_names(instances)} is overloaded or stuck; the circuit "
-            "closes once trial calls succeed",
+            kind="service",
+            subject=service,
+            problem=(
+                f"circuit open for {format_names(endpoints)} on {format_names(instances)}: calls "
+                f"from {format_names(callers)} timed out or were shed"
+            ),
+            advice=(
+                f"check whether {format_names(instances)} is overloaded or stuck; the circuit "
+                "closes once trial calls succeed"
+            ),
             since=snapshot.time - max(circuit.age for circuit in circuits),
             links=(subject_link("service", service), subject_link("node", instances[0])),
         )

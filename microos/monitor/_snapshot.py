@@ -291,19 +291,23 @@ class _SnapshotReader:
         node = self._node
         kernel = self._kernel
         members = kernel.members.all()
-        owners = self._read_ring()
+        owners = self._read_ring()  # This also adds to `_fields` or `_unknown`.
         outages = node.inventory.outages()
+
         nodes = [
             self._describe_member(member, owners)
             for member in listed_members(members)
             if member.node_id in settled
         ]
+        # The ring may still depend on owners that gossip has forgotten. They are listed as dead.
         unlisted_owners = owners - {member.node_id for member in members}
         nodes += _describe_lost_owners(unlisted_owners, outages)
+
         return ClusterSnapshot(
-            kernel.statistics(),
-            tuple(nodes),
+            own=kernel.statistics(),
+            nodes=tuple(nodes),
             time=self._clock.wall(),
+            # A stale replica may still show leases that expired long ago.
             locks=() if kernel.log.is_stale else tuple(node.lease_ages.usage()),
             lock_settings=kernel.settings.sync,
             thresholds=kernel.settings.monitor,
@@ -332,24 +336,26 @@ class _SnapshotReader:
         return {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
 
     def _describe_member(self, member: GossipMember, owners: set[NodeId]) -> NodeSnapshot:
+        """Combine what gossip knows about a member with its report, in this node's Unix time."""
         usage, symptoms = self._report_of(member)
-        ahead = self._clock_offset(usage)
+        seconds_ahead = self._clock_offset(usage)
         health = health_of(member)
         monotonic_to_unix = self._clock.wall() - self._clock.now()
         return NodeSnapshot(
             name=member.name,
             address=str(member.address),
+            # This follows the order of `MemberState`. Members that have left never get here.
             state=("alive", "suspect", "dead")[member.state],
             advert=advert_of(member),
             owns_keys=member.node_id in owners,
             usage=usage,
-            ahead=ahead,
+            ahead=seconds_ahead,
             is_dialable=not member.is_leaf,
             symptoms=symptoms,
             node_id=member.node_id,
             since=monotonic_to_unix + member.since,
-            # The member gossips this time by its own clock.
-            ready_since=health.since - ahead if health.phase == "ready" else inf,
+            # The member gossips this time by its own clock, so convert it to ours.
+            ready_since=health.since - seconds_ahead if health.phase == "ready" else inf,
             may_hold_log=may_hold_log(member),
         )
 
