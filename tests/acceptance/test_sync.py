@@ -95,6 +95,26 @@ def test_lock_of_a_crashed_owner_is_free_after_its_ttl_and_two_elections(seed: i
     run_cluster(scenario, seed=seed)
 
 
+def test_lock_of_a_paused_owner_is_kept_until_its_ttl_although_gossip_gives_up_on_it() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        leader = cluster[cluster.leader()]
+        owner = (cluster.leader() + 1) % 3
+
+        def is_owner_dead() -> bool:
+            return any(member.state.name == "DEAD" for member in leader.members())
+
+        async with cluster[owner].sync.lock("ledger", ttl=60.0):
+            cluster.pause(owner, 25.0)
+            await cluster.wait_until(is_owner_dead, 15.0)
+            with pytest.raises(UnavailableError):
+                async with leader.sync.lock("ledger", wait=5.0):
+                    pass
+            await cluster.sleep(25.0)
+
+    run_cluster(scenario, 3)
+
+
 def test_released_lock_reaches_the_next_waiter_within_a_round_trip() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

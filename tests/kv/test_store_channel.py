@@ -14,6 +14,7 @@ from microos._cluster.statistics import QueueStatistics
 from microos._execution.scheduler import TrioScheduler
 from microos._net.wire import Channel
 from microos.errors import MicroosError
+from microos.ring.entry import writer_of
 from microos.ring.messages import PollKeysRequest, ReplicaResponse, RequestEnvelope
 from microos.ring.replica import ABSTAINS
 from microos.ring.ring import seed_of, slot_of
@@ -152,3 +153,16 @@ def test_a_replica_abstains_while_another_thread_changes_its_ring() -> None:
     replica.store.peek = change_meanwhile  # type: ignore[assignment, method-assign]
     assert replica.peek(harness.slot, NAME, revision, harness.now) is ABSTAINS
     assert set(votes) == {ABSTAINS}
+
+
+def test_each_data_path_writes_versions_with_a_writer_id_of_its_own() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await settle(cluster)
+        writers = [writer_of(node._kernel.node_id) for node in cluster.nodes]
+        for node in cluster.nodes:
+            version = await node.kv.bucket("carts", int).put("key", 1)
+            writers.append(version % (1 << 64))
+
+        assert len(set(writers)) == len(writers)
+
+    run_cluster(scenario, 3, data_paths=True)

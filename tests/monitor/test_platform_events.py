@@ -120,3 +120,19 @@ def test_an_untrusted_client_cannot_flood_the_log() -> None:
         await ask_member(cluster[1]._kernel, REPORT, body, 1.0)
 
     run_cluster(scenario, 2, settings=SETTINGS, platform_events=True, first=0)
+
+
+def test_a_batch_that_a_client_sends_twice_is_stored_once_under_its_name() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1, "payments")
+        body = encode([OwnEvent("breaker.opened", 99, CHARGE.name)])
+        for _ in range(2):
+            await cluster.sleep(1.0)
+            await ask_member(cluster[1]._kernel, REPORT, body, 1.0)
+
+        [event] = await cluster[0].events.search("microos.breaker.opened")
+        assert event.origin == cluster[1].name
+        assert event.value["by"] == cluster[1].name
+
+    run_cluster(scenario, 2, settings=SETTINGS, platform_events=True, first=0)

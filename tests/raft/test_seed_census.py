@@ -61,3 +61,17 @@ def test_a_name_with_a_silent_address_beside_a_working_one_nominates_nobody() ->
 
     assert census.acceptors.nodes == ()
     assert "some addresses of name:1 don't respond" in census.problem
+
+
+@pytest.mark.parametrize(("live_count", "quorum"), [(1, 3), (4, 4)])
+def test_with_bootstrap_expect_a_quorum_has_all_live_nodes_and_most_of_those_listed(
+    live_count: int, quorum: int
+) -> None:
+    listed = [Address(f"10.0.0.{number}", 1) for number in range(5)]
+    live = {NodeId(f"n{number}"): listed[number] for number in range(live_count)}
+    node_at = {address: node_id for node_id, address in live.items()}
+    census = SeedCensus(SeedList(("name:1",), expected=1))
+
+    census.update(SeedSurvey({"name:1": listed}, node_at, live))
+
+    assert census.acceptors.quorum == quorum

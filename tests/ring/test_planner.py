@@ -269,6 +269,19 @@ def test_next_command_waits_for_the_response_and_longer_after_a_failure() -> Non
     assert [type(command) for command in leader.run(0.02)] == [ProposeRingEpoch]
 
 
+def test_no_change_causes_a_second_command_while_one_is_in_flight() -> None:
+    leader = ring_of("ab")
+    leader.is_responding = False
+    leader.see("c")
+    assert len(leader.run(60.0)) == 1
+    submitted = list(leader.commands)
+
+    leader.see("d")
+    leader.run(60.0)
+
+    assert leader.commands == submitted
+
+
 # Members.
 
 
@@ -590,6 +603,7 @@ def test_settling_waits_for_a_quorum_and_not_for_dead_owners() -> None:
     leader.see("b", "dead")
     leader.run(1.0)
 
+    assert leader.state.joint(), "one live owner of three isn't a quorum"
     for slot in leader.state.joint():
         live = [o for o in leader.state.next[slot] if o.node_id in ("c", "d")]
         assert len(live) < quorum_size(3)

@@ -241,6 +241,16 @@ def test_the_caller_does_not_retry_an_error_that_was_already_retried() -> None:
     assert outer.fail(error) is None
 
 
+@pytest.mark.parametrize("was_retried", [False, True])
+def test_a_handler_is_not_retried_if_its_nested_call_already_was(was_retried: bool) -> None:
+    error = RemoteError("the handler failed")
+    error.__cause__ = UnavailableError("refused", reason="connection_refused", retried=was_retried)
+
+    delay = FailingCall().fail(error)
+
+    assert (delay is None) == was_retried
+
+
 ERRORS: list[Callable[[], MicroosError]] = [
     connection_refused,
     lost,

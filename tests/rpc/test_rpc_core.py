@@ -675,3 +675,15 @@ def test_a_callee_that_has_lost_a_token_gets_it_with_the_next_call() -> None:
     error = failed(pair.deliver_to_a()).error
     assert (type(error), error.reason) == (UnavailableError, "unknown_token")
     assert incoming(call()).token == "token"
+
+
+def test_a_token_is_sent_again_if_its_frame_could_not_be_sent() -> None:
+    pair = Pair()
+    pair.a.core.call("s.f", b"", deadline=101.0, now=100.0, token="token")
+    [frame] = drain(pair.a.core).frames
+    pair.a.core.unsent(frame, OverloadedError("the link is full"))
+    pair.a.take()
+
+    pair.a.core.call("s.f", b"", deadline=101.0, now=100.0, token="token")
+
+    assert incoming(pair.deliver_to_b()).token == "token"

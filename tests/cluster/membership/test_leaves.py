@@ -7,6 +7,7 @@ import pytest
 from microos.gossip.diagnostics import (
     MemberSuspected,
 )
+from microos.gossip.state import NOWHERE
 from tests.acceptance.test_nat import ACCUSATIONS, announce_to_all, noted, start_client
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -71,3 +72,21 @@ def test_a_leaf_that_starts_to_serve_joins_the_ring() -> None:
         assert not noted(cluster, *ACCUSATIONS, "gossip.udp_blocked")
 
     run_cluster(scenario, 4, first=3)
+
+
+def test_no_datagram_goes_to_the_address_of_a_leaf_even_without_a_link() -> None:
+    """Behind NAT, that address may belong to any other node."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start_client(cluster, 1)
+        leaf_id = cluster[1]._kernel.node_id
+        state = cluster[0]._kernel.members.gossip.core._state
+        assert state.route(state.table.entries[leaf_id]) == leaf_id
+
+        cluster.crash(1)
+        await cluster.wait_until(lambda: leaf_id not in state.linked, 10.0)
+
+        assert state.route(state.table.entries[leaf_id]) == NOWHERE
+
+    run_cluster(scenario, 2, seeds=1, first=1)
