@@ -33,6 +33,7 @@ class LagMeter:
         self._reads = reads
         self._broker = broker
         self._handled_until: dict[str, _CleanScan] = {}
+        """Where the next scan can start, by group name."""
 
     async def collect(self, timeout: float) -> list[MetricFamily]:
         samples = []
@@ -62,30 +63,39 @@ class LagMeter:
         that a scan finds after the group's lowest offset.
         """
         self._forget_deleted_groups()
+
+        # Count the pending events that the scan won't see, and fetch the oldest of them.
         after = self._scan_start(name, group)
         pending = []
         for partition in group.partitions:
-            pending += [e.position for e in partition.progress.pending if e.position <= after]
-        lag = len(pending)
+            pending += [
+                event.position for event in partition.progress.pending if event.position <= after
+            ]
+        pending_count = len(pending)
         oldest_events: Sequence[StoredEvent] = ()
         if pending:
-            from_oldest = PageIterator(self._reads, group.event_filter(), min(pending) - 1)
+            from_oldest = PageIterator(self._reads, group.event_filter(), after=min(pending) - 1)
             oldest_events = await anext(from_oldest, ())
 
+        # Scan the rest of the log.
         is_handled = group.progress()
         patterns = group.patterns  # They may change during the scan.
         pages = PageIterator(self._reads, group.event_filter(), after)
-        unread = 0
+        unhandled_count = 0
         async for page in pages:
             unhandled = [stored for stored in page if not is_handled(stored.position, stored.key)]
-            unread += len(unhandled)
-            oldest_events = oldest_events or unhandled
-            if not unread and not pages.missing:
+            unhandled_count += len(unhandled)
+            if not oldest_events:
+                oldest_events = unhandled
+            # While everything so far is handled and no chunk was skipped, the next scan can start
+            # here.
+            if unhandled_count == 0 and pages.missing == 0:
                 self._handled_until[name] = _CleanScan(group, patterns, pages.position)
-            if lag + unread >= LAG_MAX:
+            if pending_count + unhandled_count >= LAG_MAX:
                 break
+
         oldest = decode_record(oldest_events[0].record).time / 1e6 if oldest_events else 0.0
-        return lag + unread, oldest
+        return pending_count + unhandled_count, oldest
 
     def _scan_start(self, name: str, group: ConsumerGroup) -> int:
         """Return a position up to which only a group's pending events are unhandled."""

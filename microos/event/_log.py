@@ -105,10 +105,13 @@ class EventLog:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self.state_machine = EventStateMachine()
+        # Files are only worth writing if the disk outlasts this node, for a restart or a sibling
+        # worker.
         self.state_machine.keeps_files = (
             kernel.settings.data_dir is not None or kernel.runtime.is_shared
         )
         self._changed = trio.Event()
+        """Set and replaced whenever the state machine reports a change."""
         self._store = ChunkStore(kernel.runtime.disk, self.state_machine)
         self._replication = ChunkReplication(kernel, self.state_machine, self._store)
         self._loaded: dict[str, EventChunk] = {}
@@ -117,10 +120,12 @@ class EventLog:
         self._remote = RemoteLog(kernel, self._publisher)
         """The store to read from while this node is an observer."""
         self._on_expired: list[Callable[[EventChunk], Awaitable[None]]] = []
+        """The callbacks that `on_expired` has registered."""
         self._expiring = trio.Lock()
         """Ensures that expired chunks are loaded one at a time, to bound memory use."""
         self._has_old_files = False
         """Whether the files of expired chunks may still be on disk."""
+
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
         kernel.gateway.serve(READ, self._serve_untrusted_read, while_draining=True)
@@ -243,13 +248,17 @@ class EventLog:
         """Scan the log in batches, yielding to other tasks between them.
 
         Args:
+            after: The position at which the scan starts, exclusive, in either direction.
             take: Called with the matching events of each batch. Returns True to stop the scan.
 
         Returns:
             The number of chunks that were skipped because no node could supply them.
         """
         missing = 0
+        # A candidate is either a chunk in memory, or only the descriptor of a closed one.
         for number, candidate in enumerate(self._chunks(event_filter, after, reverse=reverse)):
+            # A chunk that is skipped never reaches the checkpoint below, and there can be
+            # thousands.
             if number > 0:
                 await trio.lowlevel.checkpoint()
             if not any(map(event_filter.matches_topic, candidate.topics)):
@@ -258,10 +267,12 @@ class EventLog:
             if chunk is None:
                 missing += 1
                 continue
+
             indexes = chunk.indexes(after, reverse=reverse)
             for begin in range(0, len(indexes), limits.EVENT_BATCH_SIZE):
-                part = indexes[begin : begin + limits.EVENT_BATCH_SIZE]
-                if take(chunk.select(event_filter, part)):
+                batch = indexes[begin : begin + limits.EVENT_BATCH_SIZE]
+                is_done = take(chunk.select(event_filter, batch))
+                if is_done:
                     return missing
                 await trio.lowlevel.checkpoint()
         return missing
@@ -291,15 +302,19 @@ class EventLog:
         request = _decode_request(call.body)
         with rejecting_invalid_topics():
             check_patterns(request.event_filter.patterns)
+
         client = await kernel.gateway.authenticate(call)
         if client.token_error:
             # Filtering for an anonymous reader would make a consumer skip its events.
             kernel.access.reject("the event log", client.token_error)
         require_read(kernel.access, request.event_filter.patterns)
+
+        # A wildcard can match topics that the client may not read, so extend its filter.
         readable = _ReadableEvents(
             *msgspec.structs.astuple(request.event_filter),
             is_readable=cache(partial(may_read, kernel.access)),
         )
+
         # A long poll can outlast the permissions with which it began. A change of the rules
         # cancels it, and the client is authenticated again before it gets the page.
         with kernel.access_control.until_rules_change():

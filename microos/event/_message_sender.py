@@ -170,15 +170,24 @@ class MessageSender:
         span: bytes,
         client_id: str = "",
     ) -> Sequence[_MessageOutbox]:
-        """Send a message to one target of each receiver, and return the outboxes that it used."""
+        """Send a message to one target of each receiver, and return the outboxes that it used.
+
+        Args:
+            receivers: The subscriptions of each group or lone subscriber. One of them gets the
+                message, and the others are its fallbacks.
+            span, client_id: See `MessageEnvelope`.
+        """
         if len(receivers) == 1:  # This is the common case, and it needs no grouping by node.
             target, others = self._choose(receivers[0])
             envelope = MessageEnvelope(topic, target.name, value, span, client_id)
             return (self._enqueue(target.node_id, envelope, (others,)),)
+
+        # Sort the chosen subscriptions by node, so that the message travels to each node once.
         by_node: defaultdict[NodeId, dict[str, _Fallbacks]] = defaultdict(dict)
         for targets in receivers:
             target, others = self._choose(targets)
             by_node[target.node_id][target.name] = others
+
         outboxes = []
         for node_id, deliveries in by_node.items():
             names = tuple(deliveries)
@@ -186,8 +195,9 @@ class MessageSender:
             # One envelope is enough, unless the node has more recipients than it may name.
             for start in range(0, len(names), RECIPIENTS_MAX):
                 end = start + RECIPIENTS_MAX
-                more = names[start + 1 : end]
-                envelope = MessageEnvelope(topic, names[start], value, span, client_id, more)
+                first_name = names[start]
+                more_names = names[start + 1 : end]
+                envelope = MessageEnvelope(topic, first_name, value, span, client_id, more_names)
                 outboxes.append(self._enqueue(node_id, envelope, fallbacks[start:end]))
         return outboxes
 
@@ -281,11 +291,16 @@ class MessageSender:
     async def _deliver(
         self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
     ) -> list[int]:
-        """Send a node the messages that it may read. See `_decode_rejected` for the result.
+        """Send a node the messages that it may read.
 
         Args:
             envelopes: The messages, each under the index of its first delivery.
+
+        Returns:
+            The index of each delivery that the node has rejected, and `~index` for each that it
+            may not read.
         """
+        # A trusted node authorizes what it receives, but we must do that for an untrusted one.
         readable = envelopes
         if is_untrusted(node_id):
             with on_behalf_of(await self._kernel.gateway.identify(node_id, deadline)):
@@ -298,9 +313,10 @@ class MessageSender:
         rejected = [~index for index in _delivery_indexes(unreadable)]
         if not readable:
             return rejected
+
         body = encode(list(readable.values()))
         reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
-        if reply.body:
+        if reply.body:  # It is empty if the node has accepted everything.
             # The node numbers only the deliveries that it was sent, so translate its indexes back
             # to those of the whole batch.
             declined = set(_decode_rejected(reply.body))
@@ -316,19 +332,30 @@ class MessageSender:
         fallbacks: Sequence[_Fallbacks],
         outcome: Outcome | list[int],
     ) -> None:
-        """Process an acknowledgment, resending rejected messages to other group members."""
+        """Process an acknowledgment, resending rejected messages to other group members.
+
+        Args:
+            fallbacks: One item for each delivery in the batch.
+            outcome: The node's response, an error, or the rejected deliveries if `_deliver` has
+                already decoded them.
+        """
         outbox.calls -= 1
         outbox.count -= len(envelopes)
+
+        # Work out which deliveries have certainly failed, by their index in the batch.
         batch = range(len(fallbacks))
         failed: Collection[int] = ()
         if not isinstance(outcome, MicroosError):
             outbox.is_slow = False
             try:
-                if not isinstance(outcome, list):
-                    outcome = _decode_rejected(outcome.body) if outcome.body else []
-                if outcome:
-                    failed = _failed_deliveries(set(outcome), fallbacks)
+                if isinstance(outcome, list):
+                    rejected = outcome
+                else:
+                    rejected = _decode_rejected(outcome.body) if outcome.body else []
+                if rejected:
+                    failed = _failed_deliveries(set(rejected), fallbacks)
             except RemoteProtocolError:
+                # The response is malformed, so we can't tell what has been delivered.
                 self._kernel.runtime.counters["messages.lost"] += len(batch)
         elif isinstance(outcome, UnavailableError):
             failed = batch  # Nothing was delivered, so it is safe to fail over.
@@ -337,6 +364,8 @@ class MessageSender:
             self._kernel.runtime.counters["messages.lost"] += len(batch)
         if failed:
             self._fail_over(envelopes, fallbacks, failed)
+
+        # Send what has been buffered behind this batch, or drop the outbox if it is idle.
         if outbox.waiting:
             self._flush(outbox)
         elif not outbox.count:

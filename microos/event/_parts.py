@@ -53,11 +53,16 @@ class EventParts:
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
+
+        # Where events are stored. A client has no log of its own, so it uses that of a member.
         self.log = None if kernel.settings.client else EventLog(kernel)
         self.store: EventStore = self.log or RemoteLog(kernel, EventPublisher(kernel))
         self.broker = _open_broker(kernel)
+
         self.writer = EventWriter(kernel, self.store, self.broker, messages, origin)
         self.reads = StoreReads(kernel, self.store, self.broker)
+
+        # Consumer groups, and what members do on behalf of untrusted clients.
         self.consumer_groups = ConsumerGroups(
             kernel, groups, self.store, name, self.publish_dead_letter
         )
@@ -66,10 +71,12 @@ class EventParts:
         self.delegated = DelegatedOperations(
             kernel, self.store, self.broker, groups, self.publish_dead_letter, self.all_groups
         )
+
+        # Monitoring, and the operator's remedies for failing events.
         self._lag = LagMeter(groups, self.reads, self.broker)
         scan = partial(PageIterator, self.reads)
         self.failures = EventFailures(
-            kernel, self.store, self.broker, groups, name, self.writer.append, scan
+            kernel, self.store, self.broker, groups, name=name, append=self.writer.append, scan=scan
         )
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("consumer_lag", self._lag.collect)

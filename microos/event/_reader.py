@@ -91,26 +91,32 @@ class StoreReads:
         """Wait for a subscription's next events, and return them with the new position and history.
 
         Args:
-            history: The value of `history` in which the position `after` was obtained.
+            history: What `self.history` was when the position `after` was obtained. It changes
+                whenever the log is replaced by one that reuses positions.
 
         Raises:
             UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
         """
         state_machines = self._kernel.state_machines
         while True:
+            # Check in every round, because the caller may have lost its permission while waiting.
             require_read(self._access, event_filter.patterns)
             if history != self.history:
-                # The new history reuses positions, so its events would otherwise be skipped.
+                # The new history reuses the positions from the fork on, so go back there, or its
+                # events would be skipped.
                 history = self.history
                 after = min(after, state_machines.forked_at - 1)
+
             page = None
             with (
                 self._kernel.access_control.until_rules_change(),
                 state_machines.until_history_replaced(),
             ):
                 page = await next_page(self.store, self._clock, after, event_filter)
-            if page is None:  # The authorization policy or the history has changed.
+            if page is None:  # A change of the policy or of the history has cancelled the wait.
                 continue
+
+            # Move past the page even if the caller may read none of it.
             self.report_missing(page, event_filter)
             after = page.position
             events = self.readable(page.events)

@@ -250,8 +250,12 @@ def build_event(record: EventRecord, position: int, value: Any, attempt: int = 1
     # A span context consists of the trace ID (16 bytes), the span ID (8), the flags (1) and any
     # propagated headers. It may end early, or be empty.
     span = record.span
+    trace_id = span[:16].hex()
+    span_id = span[16:24].hex()
     trace_flags = span[24] if len(span) > 24 else 0
     trace_state = unpack_headers(span[25:]).get("tracestate", "") if len(span) > 25 else ""
+
+    # This runs for every event, so the arguments are positional, in the order of the fields.
     return Event(
         record.topic,
         value,
@@ -262,8 +266,8 @@ def build_event(record: EventRecord, position: int, value: Any, attempt: int = 1
         position,
         record.metadata,
         record.content_type,
-        span[:16].hex(),
-        span[16:24].hex(),
+        trace_id,
+        span_id,
         attempt,
         trace_flags,
         trace_state,

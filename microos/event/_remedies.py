@@ -127,6 +127,7 @@ class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
     error: str = ""
     time: float = 0.0
     is_dead: bool = False
+    """Whether this is a dead letter, rather than an event that is still being retried."""
     stored: StoredEvent | None = None
 
     @property
@@ -134,9 +135,17 @@ class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
         return self.topic + DEAD_LETTER_SUFFIX if self.is_dead else self.topic
 
     def decode(self) -> FailedEvent:
-        failed = FailedEvent(f"{self.position:x}", self.topic, self.attempts, self.error, self.time)
+        """Return the failure as the application sees it, with its event if that is available."""
+        failed = FailedEvent(
+            id=f"{self.position:x}",
+            topic=self.topic,
+            attempts=self.attempts,
+            error=self.error,
+            time=self.time,
+        )
         if self.stored is None:
             return failed
+
         event = decode_event(self.stored, UNTYPED)
         failed = msgspec.structs.replace(
             failed,
@@ -149,6 +158,7 @@ class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
         )
         if not self.is_dead:
             return failed
+
         # A dead letter describes the failure in its metadata, where a publisher can put any text.
         attempts = event.metadata.get(FAILED_ATTEMPTS, "")
         is_number = attempts.isdecimal() and len(attempts) < 10
@@ -213,24 +223,41 @@ class EventFailures:
         self._scan = scan
         self._first = 0
         """The last result of `first_position`."""
+
+        # The requests with which an untrusted client has a member do the work.
         self._finds = MemberQuery(
             kernel,
             "microos.event.failures",
             Decoder[_FindFailuresRequest](_FindFailuresRequest),
             Decoder[list[_FoundFailure]](list[_FoundFailure]),
             self._find,
-            authorize=lambda _: None,
+            authorize=lambda _: None,  # `_find` checks the group and each topic itself.
             keeps_actor=True,
             final=RejectedError,
         )
         self._resolves = _remedy(
-            kernel, "resolve", _ResolveRequest, bool, self._resolve, self._authorize_resolve
+            kernel,
+            "resolve",
+            request=_ResolveRequest,
+            response=bool,
+            handle=self._resolve,
+            authorize=self._authorize_resolve,
         )
         self._retries = _remedy(
-            kernel, "retry", _RetryRequest, int, self._retry_topic, self._authorize_retry
+            kernel,
+            "retry",
+            request=_RetryRequest,
+            response=int,
+            handle=self._retry_topic,
+            authorize=self._authorize_retry,
         )
         self._discards = _remedy(
-            kernel, "discard", _DiscardRequest, int, self._discard, self._authorize_discard
+            kernel,
+            "discard",
+            request=_DiscardRequest,
+            response=int,
+            handle=self._discard,
+            authorize=self._authorize_discard,
         )
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("failed_events", self._collect)
@@ -238,7 +265,8 @@ class EventFailures:
     # Counting.
 
     async def _collect(self, timeout: float) -> list[MetricFamily]:
-        # Without the event store, the counts may merely include some expired dead letters.
+        """Return the cluster's gauges of stuck events and dead letters, by group."""
+        # Refresh `_first`. If that fails, the counts may merely include some expired dead letters.
         with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + timeout):
             await self.first_position()
         groups = self.summarize(self._first)
@@ -349,13 +377,21 @@ class EventFailures:
         page: dict[int, StoredEvent],
         following: Sequence[_FoundFailure] = (),
     ) -> _FoundFailure:
-        """Add the event to a failure. `page` caches the last read, which may contain the next."""
+        """Return a failure with its event added, or unchanged if the event is unavailable.
+
+        Args:
+            patterns: The group's topics.
+            page: The events of the last read, by position. It is refilled in place if it lacks
+                this event, so that a caller can share one read among several failures.
+            following: The failures that the caller will load next, to fetch along with this one.
+        """
         if failure.position not in page:
             page.clear()
             page.update(await self._read_page(patterns, failure, following))
         stored = page.get(failure.position)
         if stored is None:
             return failure
+
         # The consumer's report isn't trusted, so the topic to authorize comes from the event.
         record = decode_record(stored.record)
         if not failure.is_dead:
@@ -411,13 +447,19 @@ class EventFailures:
         group = request.group
         patterns = self._require_group(group)
         by = self.operator()
+
+        # The position can be that of a failing event or of a dead letter. `first=0` includes the
+        # expired dead letters, which can still be skipped.
         candidates = self._candidates(group, first=0, is_dead=False)
         candidates += self._candidates(group, first=0, is_dead=True)
         failure = next((each for each in candidates if each.position == request.position), None)
         if failure is None:
             return False
         failure = await self._load(group, patterns, failure, page={})
-        require_read(self._access, [failure.stored_topic] if failure.topic else patterns)
+        # An event whose topic is unknown could be on any of the group's topics.
+        topics = [failure.stored_topic] if failure.topic else patterns
+        require_read(self._access, topics)
+
         if not failure.is_dead:
             command = ResolveFailing(group, failure.position, request.action, by)
             result = await self._execute(command, request.timeout)
@@ -428,7 +470,7 @@ class EventFailures:
             case "retry":
                 return await self._retry_dead_letter(group, failure, by, request.timeout)
             case "dead-letter":
-                return False
+                return False  # It already is one.
 
     async def _skip_dead_letter(
         self, group: str, letter: _FoundFailure, by: EventOperator, timeout: float
@@ -556,7 +598,8 @@ class EventFailures:
         is_tracked = group in self._state_machine.groups
 
         async def mark(state: DeadLetterState, positions: Sequence[int]) -> Sequence[int]:
-            if not (is_tracked and positions):
+            """Move dead letters to a state, and return those for which that took effect."""
+            if not is_tracked or not positions:
                 return positions
             command = ResolveDeadLetters(group, topic, tuple(positions), state, by)
             return (await self._execute(command, timeout)).accepted
@@ -566,18 +609,24 @@ class EventFailures:
         claimed = await mark("retrying", [each.position for each in letters])
         if claimed:
             change.progress = f"the retry of dead letters of {topic!r} has begun"
+
+        # Publish the redeliveries, except for those that an earlier retry has published.
         redeliveries = {each.position: _redelivery_record(each, topic) for each in letters}
-        new = [position for position in claimed if redeliveries[position].id not in done]
+        unpublished = [position for position in claimed if redeliveries[position].id not in done]
         try:
             with on_behalf_of(None):
-                await self._append(topic, [redeliveries[position] for position in new], timeout)
+                await self._append(
+                    topic, [redeliveries[position] for position in unpublished], timeout
+                )
         except RejectedError:
-            await mark("unresolved", new)  # Nothing was stored, so they can be skipped again.
+            # Nothing was stored, so they can be skipped again.
+            await mark("unresolved", unpublished)
             change.progress = earlier_progress
             raise
+
         # Of concurrent retries, only the one that marks a dead letter as retried counts it.
         retried = await mark("retried", claimed)
-        return len(set(new).intersection(retried))
+        return len(set(unpublished).intersection(retried))
 
     async def _delegate(self, remedy: MemberQuery[Q, R], request: Q, timeout: float) -> R:
         """Have a member carry out an untrusted client's request."""

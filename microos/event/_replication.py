@@ -130,23 +130,35 @@ class ChunkReplication:
         self._random = kernel.runtime.random("events")
         self._state_machine = state_machine
         self._store = store
+
+        # Fetching the chunks that this node lacks.
         self._wakeup = trio.Event()
         self._has_joined = False
+        """Whether this node has joined the cluster, and so knows all of its peers."""
         self._unavailable: set[str] = set()
         """The files that were reported as unavailable."""
         self._storage_error = ""
+        """Why the last round couldn't store a chunk, or empty if nothing went wrong."""
+        self._windows: dict[NodeId, TransferWindow] = {}
+        """How many bytes to request from each node at a time."""
+
+        # Handing chunks over when this node stops.
         self._handover_end: int | None = None
         """The last position that this node must hand over; None until it is stopping."""
         self._recipients: dict[NodeId, ChunkInventory] = {}
         """The latest inventory reported by each handover recipient."""
         self._unresponsive: set[NodeId] = set()
+        """The recipients that neither responded to the last poll nor fetched anything."""
         self._catching_up: dict[NodeId, tuple[int, int]] = {}
         """The highest `ChunkInventory.progress` that each recipient reported while catching up."""
         self._fetched: Counter[NodeId] = Counter()
         """The number of distinct bytes that each node has fetched during the handover."""
         self._fetched_ends: dict[tuple[NodeId, str], int] = {}
-        self._windows: dict[NodeId, TransferWindow] = {}
+        """How far each node has fetched each file, so that a repeated part counts only once."""
+
         self._served: dict[str, bytes] = {}
+        """The chunk files that other nodes are in the middle of fetching, by name."""
+
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
         kernel.calls.serve_inline(HOLDINGS, self._send_inventory)
@@ -196,9 +208,13 @@ class ChunkReplication:
             await self._catch_up()
 
     async def _catch_up(self) -> None:
-        """Fetch chunks until none is missing."""
+        """Fetch chunks until none is missing.
+
+        If the rounds stop making progress, the missing chunks are reported as unavailable, so that
+        they no longer block readiness. Even then, this keeps trying.
+        """
         retries = 0
-        stalled_since = inf
+        stalled_since = inf  # When the fruitless rounds began. Infinity means that they haven't.
         while True:
             self._wakeup = trio.Event()
             # Flush chunks to disk first, because a snapshot from the leader may replace the Raft
@@ -209,13 +225,17 @@ class ChunkReplication:
             if not missing:
                 self._unavailable.clear()
                 return
+
             peers = [member.node_id for member in self._peers()]
             inventories = await self._request_inventories(peers)
-            if await self._fetch_all(missing, inventories):
+            has_stored = await self._fetch_all(missing, inventories)
+            if has_stored:
                 retries = 0
                 stalled_since = inf
                 continue
 
+            # The round was fruitless. Waiting only makes sense if a peer holds one of the chunks,
+            # or might hold one but hasn't responded.
             now = self._clock.now()
             all_responded = len(inventories) == len(peers)
             is_absent = all_responded and not any(_holders(each, inventories) for each in missing)
@@ -224,7 +244,8 @@ class ChunkReplication:
             # are querying them. That is why `stalled_since` is only set after this test.
             if now - stalled_since >= patience:
                 self._give_up(missing)
-            # Until the node has joined, its list of peers is incomplete.
+            # Until the node has joined, its list of peers is incomplete. After a storage error, the
+            # fault is ours, and the chunks aren't unavailable.
             may_give_up = self._has_joined and not self._storage_error
             stalled_since = min(stalled_since, now) if may_give_up else inf
 
@@ -232,7 +253,8 @@ class ChunkReplication:
             delay = backoff.delay(retries)
             if delay < backoff.maximum:
                 retries += 1
-            # `wake` cuts the backoff short, but a stopping node triggers it with every poll.
+            # `wake` cuts the backoff short. A stopping node triggers it with every poll, so always
+            # sleep for the initial delay.
             await self._clock.sleep_until(now + backoff.initial)
             with self._clock.timeout_at(now + delay):
                 await self._wakeup.wait()
@@ -275,15 +297,17 @@ class ChunkReplication:
     ) -> bool:
         """Fetch chunks from the nodes that hold them, and return whether any were stored."""
         queue = iter(missing)  # The workers share this iterator, so each chunk goes to only one.
-        sources = dict(inventories)
+        sources = dict(inventories)  # The nodes that are still worth asking in this round.
         has_stored = False
 
         async def work() -> None:
+            """Fetch and store one chunk after another. Any that fails waits for the next round."""
             nonlocal has_stored
             for closed in queue:
                 nodes = _holders(closed, sources)
                 if not nodes:
                     continue
+
                 node_id = self._random.choice(nodes)
                 data = await self._fetch_from(node_id, closed)
                 if data is None:
@@ -291,6 +315,7 @@ class ChunkReplication:
                     # one.
                     sources.pop(node_id, None)
                     continue
+
                 try:
                     await self._store.add(closed, data)
                 except StorageError as error:
@@ -316,9 +341,13 @@ class ChunkReplication:
         return None
 
     async def _fetch_from(self, node_id: NodeId, closed: ClosedChunk) -> bytes | None:
-        """Fetch a chunk's file in parts that are small enough not to clog the link."""
+        """Fetch a chunk's file in parts that are small enough not to clog the link.
+
+        Return None if the node fails to supply the file, or if the file doesn't match its digest.
+        """
         window = self._window_for(node_id)
         data = bytearray()
+        # A short part ends the loop. The limit only stops a faulty node from sending forever.
         while len(data) <= limits.RPC_BODY_MAX:
             # Concurrent fetches from one node share its window.
             part = ChunkRange(closed.file, len(data), window.size // CONCURRENT_FETCHES)
@@ -330,8 +359,13 @@ class ChunkReplication:
             except MicroosError:
                 break
             data += response.body
+
+            # Adapt the window to the link, assuming that the other fetches have as much in flight.
             window.measure(sent_at, self._clock.now())
-            window.acknowledge(len(response.body), CONCURRENT_FETCHES * len(response.body))
+            window.acknowledge(
+                len(response.body), in_flight=CONCURRENT_FETCHES * len(response.body)
+            )
+
             if len(response.body) < part.size:  # This is the end of the file.
                 return bytes(data) if xxh3(bytes(data)) == closed.digest else None
         self._windows.pop(node_id, None)  # After a failure, start again with a small window.
@@ -356,7 +390,9 @@ class ChunkReplication:
         """Return the backlog of closed chunks that are under-replicated on the remaining nodes.
 
         The open chunk is part of the Raft state, so it is handed over by
-        `_cluster/shutdown/vote_handover.py`.
+        `_cluster/shutdown/vote_handover.py`. The result is None if there is nothing to wait for.
+
+        The first call that finds both chunks and recipients also starts the handover.
         """
         held = [closed for closed in self._state_machine.closed if self._store.holds(closed)]
         staying = self._staying()
@@ -364,12 +400,17 @@ class ChunkReplication:
             return self._unclaimed(held)
         if held and self._handover_end is None:
             self._handover_end = self._state_machine.last
+            # Polling tells the recipients that we are stopping, which makes them fetch our chunks.
             self._kernel.tasks.spawn(self._poll_recipients)
+
+        # Count the replicas to wait for: those that each chunk is short of, as far as there are
+        # healthy nodes to take them.
         remaining = 0
         only_here = []
         for closed in held:
             replicas = self._count_replicas(closed, staying)
-            awaited = max(0, min(REPLICAS - replicas.holders, replicas.healthy_candidates))
+            shortfall = max(0, REPLICAS - replicas.holders)
+            awaited = min(shortfall, replicas.healthy_candidates)
             if replicas.candidates and not replicas.holders:
                 only_here.append(closed)
                 # Wait for an unhealthy node only if the chunk would otherwise be lost.
@@ -377,10 +418,12 @@ class ChunkReplication:
             remaining += awaited
         if not remaining:
             return None
+
         return HandoverBacklog(
             remaining=remaining,
             description=_describe(only_here) if only_here else f"{remaining} chunk replicas",
             has_recipient=True,
+            # This changes whenever a recipient makes progress, even if `remaining` doesn't.
             marker=(dict(self._catching_up), self._fetched.total()),
             obstacle=self._obstacle(staying),
             is_at_risk=bool(only_here),

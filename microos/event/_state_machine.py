@@ -201,6 +201,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self.load(_EventLogSnapshot())
 
     def load(self, state: _EventLogSnapshot) -> None:
+        """Replace the replicated state with that of a snapshot."""
         self.last = state.last
         """The position of the newest event ever published, or 0 if there hasn't been one."""
         self.retention = state.retention
@@ -214,9 +215,12 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self._topics = dict(state.topics)
         """The total size in bytes of each topic's events in the open chunk."""
         self._size = sum(closed.size for closed in self.closed)
+        """The total size of the closed chunks in bytes."""
         self._ids = IdWindow(state.ids)
         self.is_paused = state.is_paused
         """Whether new events are rejected because the leader's disk is nearly full."""
+
+        # The chunks in memory aren't part of the snapshot, so drop those that it no longer lists.
         files = {closed.file for closed in self.closed}
         for file in [file for file in self.recent if file not in files]:
             self.evict(file)
@@ -240,10 +244,12 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self._remove_old(stamp, events)  # Retention applies even to a rejected command.
 
     def _publish(self, body: PublishEvents, stamp: CommandStamp, events: list[object]) -> Result:
+        """Append a command's events, except for duplicates, which get their original's position."""
         decoded = [decode_record(record) for record in body.records]
         self._ids.expire(stamp.time)
-        # Nothing below may fail, because a command's events are appended atomically.
         self._require_room(decoded, body.records)
+
+        # Nothing below may fail, because a command's events are appended atomically.
         positions: list[int] = []
         repeated: list[int] = []
         for record, event in zip(body.records, decoded, strict=True):
@@ -253,7 +259,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 repeated.append(len(positions))
                 positions.append(original)
                 continue
-            position = self.last = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
+
+            # An event takes the position of its Raft log entry, unless earlier ones have used that.
+            position = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
+            self.last = position
             positions.append(position)
             if event.id:
                 self._ids.add(event.topic, event.id, position, stamp.time)
@@ -262,7 +271,11 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         return PublishResult(tuple(positions), tuple(repeated))
 
     def _require_room(self, decoded: list[EventRecord], records: tuple[bytes, ...]) -> None:
-        """Reject the events if they would exceed a limit or quota."""
+        """Reject the events if they would exceed a limit or quota.
+
+        `records` holds the same events as `decoded`, in the encoded form that determines their
+        size.
+        """
         # Duplicates take no room, so a publisher's retry succeeds even if the log is full.
         new = [
             (event, len(record))
@@ -276,6 +289,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 "retention with `microos event retention --size`",
                 reason="quota",
             )
+
+        # Every explicit ID is remembered for deduplication, so their number needs a limit too.
         new_ids = sum(1 for event, _ in new if event.id)
         if len(self._ids) + new_ids > limits.EVENT_IDS_MAX:
             raise OverloadedError(

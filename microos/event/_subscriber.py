@@ -130,6 +130,7 @@ class ConsumerGroups:
         self.name = name
         self.publish_dead_letter = publish_dead_letter
         self.state_machine = state_machine
+
         kernel.state_machines.register(self.state_machine, self._on_event)
         kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
         self.consumers: list[GroupConsumer] = []
@@ -282,13 +283,19 @@ class GroupConsumer:
     ) -> None:
         self.declared = declared
         self._groups = groups
-        self._kernel = kernel = groups.kernel
+        kernel = groups.kernel
+        self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._store = groups.store
+        self._leases = kernel.shutdown.leases
         self._subscriber = subscriber
         self._number = len(groups.consumers) + 1
+        """Tells this consumer apart from the node's others, which may share its session."""
         self._filter = EventFilter(declared.patterns)
+
+        # How the tasks that dispatch, commit and read wake each other.
         self._changed = trio.Event()
+        """Wakes the dispatch task."""
         self._is_assigned = False
         """Whether the core's partitions are up to date with the replicated assignment."""
         self._progressed = trio.lowlevel.ParkingLot()
@@ -296,9 +303,13 @@ class GroupConsumer:
         self._is_urgent = trio.lowlevel.ParkingLot()
         """The commit task parks here for `COMMIT_INTERVAL`, or until a commit becomes urgent."""
         self._has_room = trio.Event()
+        """Wakes the read task once the core can take more events."""
         self._reading = trio.CancelScope()
+        """Cancels the current read if it is out of date."""
         self._reads_from: NodeId | None = None
         """The member that this node was following when the current read started."""
+
+        # The membership in the group.
         self.core: ConsumerCore | None = None
         """The consumer core, or None if this consumer is neither in its group nor joining it."""
         self.session: NodeSession | None = None
@@ -306,21 +317,25 @@ class GroupConsumer:
         self._dispatcher: Dispatcher | None = None
         """The dispatcher of the current or latest membership."""
         self._lost: LostMembership | None = None
+        """An earlier membership whose session was lost, and which may still own partitions."""
         self._can_read = True
+        """Whether this node could read new events at the last check."""
         self._has_stalled = False
         """Whether this consumer must leave its group because the node couldn't read new events.
 
         The consumer leaves even if the node recovers in the meantime, because the local group state
         may still list partitions that the consumer has already released.
         """
-        self._leases = kernel.shutdown.leases
+        self.has_joined = trio.Event()
+        """Set once the consumer has joined its group, or has been rejected and logged the error."""
+
+        # Failing events.
         self._interventions: dict[int, Intervention] = {}
+        """Operators' requests to retry or give up on events, by position."""
         self._failures: dict[int, dict[int, FailedAttempt]] = {}
         """The errors to report with the next commit, by partition and position."""
         self._dead_letters: list[NewDeadLetter] = []
         """The dead letters to report with the next commit, which acknowledges their events."""
-        self.has_joined = trio.Event()
-        """Set once the consumer has joined its group, or has been rejected and logged the error."""
 
     def notify(self) -> None:
         """Wake the consumer to recheck its assignment and its pending events."""
@@ -380,13 +395,18 @@ class GroupConsumer:
         require_read(self._kernel.access, declared.patterns)
         if not self._can_read:
             raise UnavailableError("this node cannot read new events")
+
+        # Each membership starts afresh.
         self._has_stalled = False
         self._dispatcher = None
-        core = self.core = ConsumerCore(
+        core = ConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
             may_isolate=self._may_isolate,
         )
+        self.core = core
+
+        # Once the session is lost, another consumer may own the partitions, so cancel everything.
         with trio.CancelScope() as scope:
             unregister = session.on_lost(scope.cancel)
             try:
@@ -396,13 +416,16 @@ class GroupConsumer:
                 await self._run_membership(core, session)
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
-                self.core = self.session = None
+                self.core = None
+                self.session = None
                 if session.lost:
                     # It may still own its partitions, which the next membership will release.
                     leave = LeaveGroup(declared.group, self._number)
                     self._lost = LostMembership(session, leave, self._unsettled_attempts())
                 for each in self._groups.consumers:
-                    each.notify()  # It may be waiting for this one to stop isolating a suspect.
+                    # Only one consumer at a time may retry an event that is suspected of crashing
+                    # the process, so another one may have been waiting for this one.
+                    each.notify()
                 unregister()
 
     async def _run_membership(self, core: ConsumerCore, session: NodeSession) -> None:
@@ -447,21 +470,24 @@ class GroupConsumer:
         """Return the command to join the group, given the position of the newest event."""
         declared = self.declared
         start = declared.start
+        # By default, a new group replays the application's events but not the platform's, so a
+        # group that has only platform topics starts at the end.
         if start is None and all(each.startswith(PLATFORM_PREFIX) for each in declared.patterns):
             start = "latest"
+        starts_at_end = start == "latest"
+
         service, _, _ = declared.name.rpartition(".")
         local = self._kernel.local
         return JoinGroup(
             group=declared.group,
             consumer=self._number,
-            position=end if start == "latest" else 0,
+            position=end if starts_at_end else 0,  # 0 precedes every event.
             node=self._groups.name,
             patterns=declared.patterns,
-            # By default, a new group replays the application's events but not the platform's.
             platform_after=end if start is None else 0,
             service=service,
             client_id=local.node_id if local.is_untrusted else "",
-            since=self._clock.wall() if start == "latest" else 0.0,
+            since=self._clock.wall() if starts_at_end else 0.0,
             time=self._clock.wall(),
         )
 
@@ -545,10 +571,13 @@ class GroupConsumer:
         name = self.declared.group
         consumer_id = (session.id, self._number)
         owned = state_machine.owned(name, consumer_id)
+
+        # A stalled consumer is leaving already, so it needn't react to being dropped.
         group = state_machine.groups.get(name)
         is_evicted = group is None or group.consumer(consumer_id) is None
         if is_evicted and not self._has_stalled:
             self._leave_denied()  # Another service has reclaimed the group's name.
+
         failures = state_machine.failures.get(name)
         self._interventions = {} if failures is None else failures.interventions
 
@@ -556,6 +585,7 @@ class GroupConsumer:
         if not must_leave:
             new = [owned[number] for number in sorted(owned.keys() - core.partitions)]
             await self._take_over(core, new)
+        # Start releasing the partitions that another consumer is waiting for, or all of them.
         for number in core.partitions:
             has_successor = number in owned and owned[number].next is not None
             if must_leave or has_successor:
@@ -577,7 +607,7 @@ class GroupConsumer:
 
     async def _read(self, core: ConsumerCore, dispatcher: Dispatcher) -> None:
         """Feed the core with the events of its partitions, whenever it has room for them."""
-        give_up_at = inf
+        give_up_at = inf  # When to skip unavailable events. Infinity means that there are none.
         last_failure = ""
         while True:
             self._has_room = trio.Event()
@@ -585,6 +615,7 @@ class GroupConsumer:
             if next_read is None:
                 await self._has_room.wait()
                 continue
+
             after, partitions = next_read
             event_filter = msgspec.structs.replace(self._filter, partitions=partitions)
             self._reads_from = self._kernel.log.followed
@@ -600,7 +631,7 @@ class GroupConsumer:
                         last_failure = str(error)  # Log each failure once, not on every retry.
                         self._report_failure("", last_failure)
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-            if page is None:
+            if page is None:  # The read has failed or was cancelled.
                 continue
 
             if page.missing:
@@ -614,6 +645,7 @@ class GroupConsumer:
                 self._report_failure("", "skipping older events that are unavailable on all nodes")
             else:
                 give_up_at = inf
+
             for stored in page.events:
                 core.offer(stored)
             core.read_until(page.position)
@@ -624,21 +656,26 @@ class GroupConsumer:
         self, core: ConsumerCore, session: NodeSession, dispatcher: Dispatcher
     ) -> None:
         """Commit offsets periodically, or immediately when a commit is urgent."""
-        number = 0
+        sequence_number = 0
         while True:
+            # Wait until there is something to commit, and then let more of it accumulate.
             while not (core.has_progress or self._failures):
                 await self._progressed.park()
             with self._clock.timeout_at(self._clock.now() + COMMIT_INTERVAL):
                 while not core.is_urgent:
                     await self._is_urgent.park()
-            number += 1
-            commit = self._prepare_commit(number, core, dispatcher)
+
+            sequence_number += 1
+            commit = self._prepare_commit(sequence_number, core, dispatcher)
             try:
                 await self._submit(session, commit)
             except UnauthorizedError:
                 self._leave_denied()  # The next owner redelivers whatever wasn't committed.
             except MicroosError:
-                session.end("revoked")  # This cancels `_consume`.
+                # `_submit` retries outages, so the group itself has rejected the commit. Ending the
+                # session cancels `_consume`, and the consumer then rejoins.
+                session.end("revoked")
+
             core.committed()
             self.notify()
             for each in self._groups.consumers:
@@ -677,26 +714,29 @@ class GroupConsumer:
         )
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
             return True  # It is already a dead letter.
+
         # The event may only be acknowledged once its dead letter is stored, so keep trying, even
         # after a rejection. An operator can end this by skipping the event.
-        is_rejected = False
+        has_reported_rejection = False
         while not self._is_skipped(letter.stored):
             try:
                 position = await self._groups.publish_dead_letter(self.declared.group, letter)
-                if position:  # Otherwise, the event has expired.
-                    new = NewDeadLetter(position, record.topic, letter.stored.position)
+                has_expired = position == 0
+                if not has_expired:
+                    new = NewDeadLetter(position, record.topic, original=letter.stored.position)
                     self._dead_letters.append(new)
                 return True
             except MicroosError as error:
-                if isinstance(error, RejectedError) and not is_rejected:
-                    is_rejected = True
+                # Unlike an outage, a rejection needs an operator, so report it, but only once.
+                if isinstance(error, RejectedError) and not has_reported_rejection:
+                    has_reported_rejection = True
                     self._report_failure(record.topic, str(error))
                     reason = f"cannot store the dead letter: {error}; last error: {letter.reason}"
                     self._record_failure(letter.stored, reason, is_final=True)
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if self._must_leave:
                 return False
-        return True
+        return True  # The event was skipped, so it needs no dead letter.
 
     def _is_skipped(self, stored: StoredEvent) -> bool:
         request = self._interventions.get(stored.position)
@@ -767,19 +807,22 @@ class Dispatcher:
         """Start the handler on the deliveries that are meant for it, and dispose of the rest."""
         if not items:
             return
-        requests = self._consumer._interventions
+        interventions = self._consumer._interventions
         lacks_token = awaits_token(self._access)
         batch = []
         for item in items:
-            request = requests.get(item.stored.position)
+            intervention = interventions.get(item.stored.position)
             if isinstance(item, DeadLetter):
                 self._pool.start(self._set_aside, item)
-            elif request is not None and request.action != "retry":
+            elif intervention is not None and intervention.action != "retry":
                 # An operator has given up on the event, so this attempt doesn't take place.
-                reason = request.error or "an operator skipped the event"
-                self._pool.start(self._set_aside, DeadLetter(item.stored, item.attempt - 1, reason))
+                reason = intervention.error or "an operator skipped the event"
+                finished_attempts = item.attempt - 1
+                letter = DeadLetter(item.stored, finished_attempts, reason)
+                self._pool.start(self._set_aside, letter)
             elif lacks_token:
-                # The event would seem unreadable, and so be acknowledged without being handled.
+                # Until this node has its token, the event would seem unreadable, and so be
+                # acknowledged without being handled. Put it back for later.
                 self._core.not_started(item.stored, self._clock.now())
                 self._consumer._changed.set()  # The redelivery deadline has changed.
             else:
@@ -799,10 +842,12 @@ class Dispatcher:
         return may_read(self._access, record.topic)
 
     async def _pass_over(self, _: trio.CancelScope, stored: StoredEvent) -> None:
+        """Acknowledge an event that isn't meant for the handler."""
         await trio.lowlevel.checkpoint()  # A backlog of such events mustn't starve the node.
         self.handled([stored])
 
     async def _set_aside(self, _: trio.CancelScope, letter: DeadLetter) -> None:
+        """Store a dead letter, and acknowledge its event if that succeeds."""
         if await self._consumer._store_dead_letter(letter):
             self._core.handled(letter.stored)
         else:

@@ -110,7 +110,10 @@ class Topic(Handle, Generic[T]):
         record = self._writer.record(
             self.name, value, key, id, metadata or {}, content_type, codec=self._codec
         )
-        if due := self._admit(delay, at, timeout):
+        due = self._admit(delay, at, timeout)
+
+        is_delayed = due != 0
+        if is_delayed:
             ids = await in_node(self._delays.store([record], due, timeout))
             return ids[0]
         appended = await self._writer.append(self.name, [record], timeout)
@@ -155,6 +158,8 @@ class Topic(Handle, Generic[T]):
             NoQuorumError, LimitError, UnauthorizedError, TypeError: As for `publish`.
         """
         self._writer.check_publishable(self.name)
+
+        # Each of the three must end up with one item per value, or be empty for the default.
         if isinstance(metadata, Mapping | None):
             metadata = [metadata or {}] * len(values)
         for name, items in (("keys", keys), ("ids", ids), ("metadata", metadata)):
@@ -163,6 +168,7 @@ class Topic(Handle, Generic[T]):
                     f"cannot publish to {self.name!r}: `{name}` must have the same length as "
                     f"`values` (expected {len(values)}, got {len(items)})"
                 )
+
         records = [
             self._writer.record(
                 self.name,
@@ -176,7 +182,9 @@ class Topic(Handle, Generic[T]):
             for i, value in enumerate(values)
         ]
         due = self._admit(delay, at, timeout)
-        if due and records:
+
+        is_delayed = due != 0
+        if is_delayed and records:
             return await in_node(self._delays.store(records, due, timeout))
         appended = await self._writer.append(self.name, records, timeout)
         return appended.ids
@@ -220,9 +228,12 @@ class Topic(Handle, Generic[T]):
         require_str("origin", origin)
         for name, text in (metadata or {}).items():
             require_str(f"metadata {name!r}", text)
+
         event_filter = EventFilter(
             (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
         )
+        # Without a position, a reader starts at the end of the log. To replay, it has to start at
+        # the beginning, and the filter then skips the events that are too old.
         if after is None and since is not None:
             after = 0
         return EventReader(self._reads, event_filter, self._codec, after)

@@ -140,10 +140,14 @@ class MessageBus:
         self._sender = MessageSender(kernel)
         self._catalog = catalog
         self._subscribers = subscribers
+
+        # This node's subscriptions.
         self._readers: dict[str, _MessageInbox] = {}
         """The inboxes of open `MessageReader`s, by subscription name."""
         self._listeners: dict[str, _MessageListener] = {}
+        """The callbacks from `listen`, by subscription name."""
         self._numbers = count(1)
+        """Numbers the subscriptions of readers and listeners, to give each a unique name."""
         self._running: Counter[str] = Counter()
         """The number of messages that each subscriber is handling."""
         self._overloaded: dict[str, None] = {}
@@ -151,12 +155,14 @@ class MessageBus:
         self._directory = SubscriptionDirectory(kernel)
         self._declared: dict[str, Subscription] = {}
         """The subscriptions of the services that this node announces."""
+
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_publish_duration_seconds",
             "Time to send a message to all its subscribers.",
             "topic",
         )
+
         kernel.calls.serve_inline(ENDPOINT, self._receive)
         kernel.members.on_change(self._update_declared)
         self.access.on_change(self._check_readers)
@@ -165,7 +171,7 @@ class MessageBus:
 
     async def publish(self, topic: str, data: bytes) -> int:
         """Send a message, and return the number of subscribers and groups that it was sent to."""
-        receivers = self._directory.cache.get(topic)
+        receivers = self._directory.cache.get(topic)  # This is None if the topic isn't cached.
         # A cached topic is well formed, but forwarded events put platform topics in the cache too.
         if receivers is None or topic.startswith(PLATFORM_PREFIX):
             check_publishable(topic)
@@ -178,10 +184,13 @@ class MessageBus:
                 f"limit of {limits.MESSAGE_MAX} bytes; store the payload in the KV store and "
                 "publish its key instead"
             )
+
+        # A node that has only just started must first learn who subscribes.
         if receivers is None:
             if not self._directory.is_informed():
                 await self._directory.wait_informed()
             receivers = self._directory.receivers(topic)
+
         recorder = self._kernel.telemetry.recorder
         if is_in_trace():
             with recorder.span("publish", topic, durations=self._durations) as span:
@@ -192,7 +201,7 @@ class MessageBus:
             # Don't start a new trace, because a tight publishing loop would evict request spans
             # from the span buffer.
             started_at = recorder.now()
-            await self._sender.send_to_all(topic, packed, receivers, b"")
+            await self._sender.send_to_all(topic, packed, receivers, span=b"")
             self._durations.add(topic, None, recorder.now() - started_at)
         return len(receivers)
 
@@ -265,8 +274,9 @@ class MessageBus:
             self._kernel.runtime.counters["messages.forbidden"] += 1
             return True  # Drop it, rather than have the publisher fail over.
 
-        # Check the topic, because the subscription name may have been reused since the node
-        # restarted, and because a publisher is authorized only for the topic that it names.
+        # The name belongs to a listener, a reader or a handler. In each case, check the topic too,
+        # because the name may have been reused since the node restarted, and because a publisher is
+        # authorized only for the topic that it names.
         listener = self._listeners.get(name)
         if listener is not None and listener.topic == envelope.topic:
             try:
@@ -274,13 +284,16 @@ class MessageBus:
             except RemoteProtocolError as error:
                 self.failed(envelope, str(error))
             return True
-        if reader is None or not reader.matches(envelope.topic):
-            return self._start_handler(envelope, sender)
-        if not reader.put(envelope):
-            self._report_overload(envelope)
-            return False
-        self._overloaded.pop(name, None)
-        return True
+
+        if reader is not None and reader.matches(envelope.topic):
+            is_queued = reader.put(envelope)
+            if is_queued:
+                self._overloaded.pop(name, None)  # Any overload is over, so log the next one again.
+            else:
+                self._report_overload(envelope)
+            return is_queued
+
+        return self._start_handler(envelope, sender)
 
     def _start_handler(self, envelope: MessageEnvelope, sender: NodeId) -> bool:
         """Like `_accept`, for an authorized message to a handler declared with `Service.on`."""
@@ -335,7 +348,11 @@ class MessageBus:
         sender: NodeId,
         _: IncomingCall,
     ) -> bytes:
-        """Run a handler on a message. The publisher has moved on, so a failure is only logged."""
+        """Run a handler on a message. The publisher has moved on, so a failure is only logged.
+
+        This runs among the node's call handlers, so it has their signature. Nobody receives its
+        empty response.
+        """
         name = envelope.subscription
         # The value is already encoded, so prefix an array header instead of encoding it again.
         value = bytes(envelope.value)
@@ -344,10 +361,19 @@ class MessageBus:
         else:
             arguments = _ARRAY_OF_ONE + value
         deadline = self._clock.now() + subscriber.timeout
-        sender = NodeId(envelope.client_id or sender)
+        # If a member has forwarded the message, the envelope names the original sender.
+        caller = NodeId(envelope.client_id or sender)
         incoming = IncomingCall(
-            name, arguments, sender, deadline, 1, NO_METADATA, 0, envelope.span, is_own=True
+            name,
+            arguments,
+            caller,
+            deadline,
+            attempt=1,
+            metadata=NO_METADATA,
+            span=envelope.span,
+            is_own=True,
         )
+
         try:
             with self._clock.timeout_at(deadline):
                 await subscriber.handler(incoming)
@@ -361,7 +387,7 @@ class MessageBus:
                 return b""  # An exception from the handler itself has already been logged.
             failure = str(error)
         finally:
-            self._running[name] -= 1
+            self._running[name] -= 1  # `_start_handler` has counted the message.
         self.failed(envelope, failure)
         return b""
 

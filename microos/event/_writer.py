@@ -74,6 +74,7 @@ class EventWriter:
         self._messages = messages
         self._origin = origin
         self._random = kernel.runtime.random("event.ids") if broker else None
+        """Generates event IDs, which only a broker needs: the store derives them from positions."""
         self.check_publishable = lru_cache(limits.TOPIC_CACHE_SIZE)(self._check_publishable)
         """Raises `ValueError` unless an application may publish to a topic in its backend."""
         self._durations = SpanDurations(
@@ -105,7 +106,7 @@ class EventWriter:
         *,
         is_republished: bool = False,
     ) -> Appended:
-        """Append records in order.
+        """Append records in order, and forward them to transient subscribers.
 
         Args:
             topic: The label for traces and metrics. The records themselves may have other topics.
@@ -121,10 +122,11 @@ class EventWriter:
             # Dead letters keep their span too, whose trace contains the failed attempts.
             is_republished |= topic.endswith(DEAD_LETTER_SUFFIX)
             records = self._stamp(records, span.encode_event_context(), is_republished)
+
             positions: list[int] = []
             for batch in self._batches(records):
                 stored_count = len(positions)
-                repeated: Collection[int] = ()
+                repeated: Collection[int] = ()  # The indexes of the duplicates in this batch.
                 try:
                     # `_batches` leaves records for the broker unencoded.
                     if self._broker is not None and type(batch[0]) is EventRecord:
@@ -134,7 +136,7 @@ class EventWriter:
                         positions += published.positions
                         repeated = frozenset(published.repeated)
                 except MicroosError as error:
-                    if not stored_count:
+                    if stored_count == 0:
                         raise
                     # Whatever the error says about this batch, the call as a whole had an effect.
                     raise UncertainError(
@@ -142,6 +144,7 @@ class EventWriter:
                         f"{topic!r} were acknowledged: {error}; republish the remaining events",
                         stored=stored_count,
                     ) from error
+
                 # Transient subscribers get each event at most once, so leave out the duplicates.
                 fresh = records[stored_count : len(positions)]
                 if repeated:
@@ -149,6 +152,7 @@ class EventWriter:
                 if fresh and not self._messages.is_prepared:
                     await self._learn_subscribers(timeout)
                 self._notify_subscribers(fresh, is_republished)
+
             ids = list(map(effective_id, records, positions))
             span.fields = {EVENT_ID: " ".join(ids[:TRACED_IDS_MAX])[: limits.SPAN_TEXT_MAX]}
         return Appended(positions, ids)
@@ -247,6 +251,8 @@ class EventWriter:
         _check_attributes(topic, key, id, content_type)
         if type(metadata) is not dict or metadata:  # Skip the call for the usual empty dict.
             _check_metadata(topic, metadata)
+
+        # A content type means that the publisher has already encoded the value.
         if content_type:
             data = value.encode() if isinstance(value, str) else value
             if not isinstance(data, bytes):
@@ -262,8 +268,10 @@ class EventWriter:
                 f"of {limits.EVENT_MAX} bytes; store the payload in the KV store and publish its "
                 "key instead"
             )
+
         origin = origin or self._origin
-        return EventRecord(topic, key, id, 0, origin, data, content_type, dict(metadata))
+        time = 0  # `append` sets it.
+        return EventRecord(topic, key, id, time, origin, data, content_type, dict(metadata))
 
 
 def _check_attributes(topic: str, key: str, id: str, content_type: str) -> None:

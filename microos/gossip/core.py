@@ -137,6 +137,9 @@ class Gossip:
         self._exchange = StateExchange(state, self._prober, self._updates)
         self._rejoiner = Rejoiner(state, self._prober)
         self._leaving = GracefulLeave(state, self._prober)
+
+        # A timer's key is a pair of a kind and a subject. The kind selects the handler, which
+        # receives the subject and the time.
         self._on_timer: dict[str, Callable[[Any, float], None]] = {
             "period": self._prober.on_period,
             "ack_timeout": self._prober.on_ack_timeout,
@@ -158,6 +161,8 @@ class Gossip:
             "ping_dead": self._rejoiner.on_ping_dead,
             "leave": self._leaving.on_leave,
         }
+
+        # The handlers of the messages that arrive over links, by type.
         self._on_link: dict[type, Callable[[Any, GossipSender, NodeId, float], None]] = {
             PushPull: self._exchange.on_push_pull,
             BucketDigests: self._exchange.on_buckets,
@@ -168,6 +173,7 @@ class Gossip:
             LinkPacket: self._on_link_packet,
             JoinRejection: self._exchange.on_join_rejection,
         }
+
         self._start(now)
 
     # The interface shared by all cores: receive, wake, deadline and take.
@@ -214,9 +220,10 @@ class Gossip:
     ) -> None:
         """Handle the messages in one datagram, processing probe messages first."""
         if sender.boot == self._state.me.boot:
-            return
+            return  # One of our own datagrams has come back to us.
         self._detect_stall(now)
-        digest: int | None = None
+
+        digest: int | None = None  # The digest of the sender's member table, if it has sent one.
         for message in sorted(messages, key=_priority):
             match message:
                 case Ping():
@@ -234,10 +241,11 @@ class Gossip:
                     digest = message.digest
                 case DeadNotice():
                     self._updates.on_dead_notice(message, sender, now)
-                case _:
+                case _:  # Everything else is an update about a member.
                     if self._updates.accepts(message, sender):
                         update = self._updates.clamp_leap(message, sender, now)
                         self._updates.on_update(update, sender, now)
+
         # Compare digests last, after the updates in the same datagram have been applied.
         self._check_sender(sender, digest, now)
 
@@ -321,6 +329,7 @@ class Gossip:
                 "node",
                 reason="size",
             )
+
         state = self._state
         me = state.me
         hash = record_hash(record, state.signer)
@@ -328,7 +337,8 @@ class Gossip:
             return
 
         if is_serving and me.is_leaf:
-            # Don't modify the labels in place, because earlier snapshots of this member share them.
+            # Clearing the label's value turns a leaf into an ordinary client. Don't modify the
+            # labels in place, because earlier snapshots of this member share them.
             me.labels = me.labels | {CLIENT: ""}
             state.table.changed(me)
         state.table.set_record(me, bytes(record), hash)
@@ -338,6 +348,7 @@ class Gossip:
             # Announcing the record would rejoin the cluster, so it has to wait for `join`.
             state.table.changed(me)
         else:
+            # Peers only accept new content under a higher incarnation. This also broadcasts it.
             state.raise_incarnation(me.incarnation + 1, now)
 
     def supersede(self, incarnation: int, now: float) -> None:
@@ -362,10 +373,13 @@ class Gossip:
                 f"{limits.USER_STATE_MAX} bytes",
                 reason="size",
             )
+
         me = self._state.me
         stored = me.states.get(kind)
         if stored is not None and stored.body == body:
             return
+
+        # Each kind has a version of its own, so a change needs no new incarnation.
         version = me.state_version(kind) + 1
         update = self._state.signed(UserState(me.boot, kind, version, bytes(body)))
         me.states[kind] = StoredUserState(version, update.body, update.signature)
@@ -430,6 +444,7 @@ class Gossip:
         """Treat a dial's result as evidence about the members at its address, whoever dialed."""
         state = self._state
         address = result.address
+        # The result doesn't say which dial it belongs to, so it ends all those to the address.
         for purpose in ("join", "probe", "evidence"):
             state.dialing.pop((address, purpose), None)
         is_joining = address in state.joining
@@ -449,7 +464,7 @@ class Gossip:
                 for entry in state.others_at(address):
                     self._prober.dial_timed_out(entry, now)
             case _:
-                pass
+                pass  # The remaining outcomes are no evidence that a member has failed.
 
     def _on_dial_ok(self, result: DialCompleted, now: float, *, is_joining: bool) -> None:
         """Compare the process that accepted a connection with those we expected at its address."""
@@ -457,11 +472,12 @@ class Gossip:
         node_id = result.node_id
         boot = result.boot
         if node_id is None or boot is None:
-            return
+            return  # Without an identity, there is nothing to compare.
         if node_id == state.me.node_id:
             if boot == state.me.boot:
                 self._rejoiner.remove([result.address])  # The address leads back to this process.
             else:
+                # Another process is using our node ID.
                 state.out.emit(diagnostics.IdentityConflict(boot, result.address))
             return
 
@@ -469,6 +485,7 @@ class Gossip:
         has_restarted = False
         for entry in state.others_at(result.address):
             if entry.boot == boot:
+                # This is the process that we expected, so it has responded over TCP.
                 self._prober.responded(entry, streamed=True)
             elif entry.node_id == node_id:
                 # The failure evidence is about the member's previous process.
@@ -478,6 +495,7 @@ class Gossip:
                 # Another node has taken over this member's address.
                 self._prober.connection_refused(entry, now)
 
+        # Exchange member tables if either side is likely to be missing something.
         peer = state.table.entries.get(node_id)
         is_stranger = peer is None or not peer.is_live
         if is_joining or has_restarted or is_stranger:
@@ -512,10 +530,14 @@ class Gossip:
             state.send_buckets(entry.node_id)
 
     def _detect_stall(self, now: float) -> None:
-        """After a stall, discard pending probes and postpone all other deadlines."""
+        """After a stall, discard pending probes and postpone all other deadlines.
+
+        A stall shows in the next timer being long overdue. This runs before any message or timer is
+        handled, so it also records the current time in `state.now`.
+        """
         state = self._state
         state.now = now
-        gap = now - state.timers.deadline
+        gap = now - state.timers.deadline  # This is negative unless a timer is overdue.
         interval = state.settings.probe_interval
         if gap <= STALL_RATIO * interval:
             return
@@ -551,6 +573,7 @@ class Gossip:
         self._prober.check()
         self._pulls.check()
 
+        # This node never suspects itself, and only uses incarnations that it has reserved.
         entries = state.table.entries
         assert entries[state.me.node_id] is state.me
         assert state.me.state in (MemberState.ALIVE, MemberState.LEFT)

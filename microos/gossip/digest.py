@@ -67,14 +67,19 @@ class RepairScheduler:
     def __init__(self, *, interval: float, tick: float) -> None:
         self._interval = interval
         self._tick = tick
+        """Seconds for which a mismatch must persist before it is repaired."""
         self._differs_since: float | None = None
+        """When the current run of mismatches began, or None if there is none."""
         self._started_at = float("-inf")
         self._pairs: dict[tuple[int, int], float] = {}
+        """When each pair of mismatched digests was last repaired, oldest first."""
         self._served_at = float("-inf")
         self._served = 0
 
     def compare(self, ours: int, theirs: int, now: float, *, quiet: bool) -> bool:
         """Compare digests with a peer and return whether to start a repair now.
+
+        A result of True counts as a repair for the rate limits, so the caller must act on it.
 
         Args:
             ours: This node's digest.
@@ -82,6 +87,7 @@ class RepairScheduler:
             now: The node's clock, in seconds.
             quiet: Whether our broadcast queue is empty. If it isn't, a mismatch is expected.
         """
+        # Only a mismatch that persists while we have nothing to spread needs a repair.
         if ours == theirs or not quiet:
             self._differs_since = None
             return False
@@ -96,7 +102,8 @@ class RepairScheduler:
         if now - repaired_at < REPAIR_COOLDOWN:
             return False  # We have only just tried to repair this very mismatch.
         if not self.start(now):
-            return False
+            return False  # Another repair has started within this interval.
+
         # Reinsert the pair, so that the first key is always the oldest one.
         self._pairs.pop(pair, None)
         self._pairs[pair] = now

@@ -77,12 +77,13 @@ class StateExchange:
         if not state.same_cluster(sender.boot, push.cluster):
             state.out.stream(node_id, JoinRejection("other_cluster"))
             return
-        if push.cluster and not state.cluster:
+        if push.cluster != 0 and state.cluster == 0:  # 0 means that the cluster ID is unknown.
             # If our cluster ID isn't known yet, adopt the first ID that a peer reports. Otherwise,
             # we could leak the members of one cluster into another.
             state.cluster = push.cluster
             state.cluster_from = node_id
 
+        # Turn away a joining node whose name a live member already has.
         holder = self._name_holder(push, node_id)
         if holder is not None:
             state.out.stream(
@@ -188,7 +189,11 @@ class StateExchange:
             yield UserState(entry.boot, kind, stored.version, stored.body, stored.signature)
 
     def _tombstone_of(self, entry: MemberEntry) -> DeadUpdate | LeftUpdate:
-        # Compute the age relative to the timestamp of the event being processed.
+        """Return the update that tells a peer that a member is dead or has left.
+
+        The peer may never have seen the member's announcement, so the update also identifies it.
+        """
+        # The age lets the peer remove the tombstone at about the same time as we do.
         age = max(0.0, self._state.now - entry.since)
         if entry.state is MemberState.LEFT:
             return LeftUpdate(
@@ -200,11 +205,12 @@ class StateExchange:
                 port=entry.address.port,
                 is_client=CLIENT in entry.labels,
             )
+
         evidence = EvidenceKind.REFUSED if entry.is_refused else EvidenceKind.SILENCE
         return DeadUpdate(
             entry.node_id,
             entry.incarnation,
-            accusers=(),
+            accusers=(),  # The table doesn't keep them.
             evidence=evidence,
             age=age,
             name=entry.name,
@@ -244,6 +250,10 @@ class StateExchange:
     ) -> list[DeadUpdate]:
         """If several members are reported dead, notify them so that they can refute the report.
 
+        Args:
+            disputed: The reported deaths of members that we consider live.
+            node_id: The peer that has reported them.
+
         Returns:
             The records to verify immediately. A single disputed record is returned right away. If
             there are several, each is returned once its member has had time to refute it.
@@ -251,6 +261,7 @@ class StateExchange:
         due: list[DeadUpdate] = []
         has_notified = False
         for record in disputed:
+            # The default stands for a member that has never been notified.
             notified_incarnation, notified_at = self._notified.get(record.node_id, (-1, -inf))
             is_already_notified = notified_incarnation >= record.incarnation
             if is_already_notified:
@@ -258,12 +269,15 @@ class StateExchange:
                 if now - notified_at >= MERGE_DELAY * 0.999:
                     due.append(record)
             elif len(disputed) == 1:
+                # A single death is no sign of a partition.
                 due.append(record)
             else:
                 put_bounded(self._notified, record.node_id, (int(record.incarnation), now))
                 notice = DeadNotice(record.incarnation, int(MemberState.DEAD))
                 self._state.send(self._state.table.entries[record.node_id], notice)
                 has_notified = True
+
+        # Compare tables with the peer again later, which brings back the unrefuted records.
         if has_notified:
             self._state.timers.set(("merge", node_id), now + MERGE_DELAY)
         return due

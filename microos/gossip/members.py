@@ -368,20 +368,21 @@ class GossipTable:
         index = bisect_left(self.ring, position)
         was_in_ring = index < len(self.ring) and self.ring[index] == position
         was_in_leaves = entry.node_id in self.leaves
-        in_ring = entry.is_live and not entry.is_leaf
-        in_leaves = entry.is_live and entry.is_leaf
-        if in_ring == was_in_ring and in_leaves == was_in_leaves:
-            return
+
+        belongs_in_ring = entry.is_live and not entry.is_leaf
+        belongs_in_leaves = entry.is_live and entry.is_leaf
+        if belongs_in_ring == was_in_ring and belongs_in_leaves == was_in_leaves:
+            return  # The cached anchors stay valid.
 
         if was_in_ring:
             del self.ring[index]
         if was_in_leaves:
             del self.leaves[entry.node_id]
-        if in_ring:
+        if belongs_in_ring:
             self.ring.insert(index, position)
-        if in_leaves:
+        if belongs_in_leaves:
             self.leaves[entry.node_id] = None
-        # Any leaf may have different anchors now.
+        # Any leaf may have different anchors now, so drop the caches.
         self._hubs = None
         self._anchored = {}
 

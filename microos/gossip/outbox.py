@@ -78,12 +78,17 @@ class GossipOutbox:
         self._diagnostics.append(diagnostic)
 
     def take(self, queue: BroadcastQueue, limit: int) -> GossipEffects:
-        """Return and clear all effects, filling free space in the packets from `queue`."""
+        """Return and clear all effects, filling free space in the packets from `queue`.
+
+        Args:
+            limit: How many times each queued update is transmitted before it leaves the queue.
+        """
         packets: list[tuple[Route, bytes]] = []
         for route, parts in self._messages.items():
             packets += [(route, payload) for payload in self._pack(route, parts, queue, limit)]
         packets += self._packets
 
+        # A route is either a UDP address, or the ID of a node that is reached over its link.
         datagrams = []
         for route, payload in packets:
             if isinstance(route, Address):

@@ -85,6 +85,7 @@ class Prober:
     def __init__(self, state: GossipState, received_at: Callable[[NodeId], float]) -> None:
         self._state = state
         self._received_at = received_at
+        """Returns when bytes last arrived from a node over TCP."""
         self.schedule = ProbeSchedule(state.random)
         self.probes: dict[int, PendingProbe] = {}
         """The pending probes, by sequence number."""
@@ -96,8 +97,11 @@ class Prober:
         Entries are retained after the probe ends, so that late acks still provide RTT samples.
         """
         self.round_trips: dict[BootId, RoundTrips] = {}
+        """The recent round-trip times to each process, from which ack timeouts are derived."""
         self.indirect_probes: dict[int, IndirectProbe] = {}
+        """The probes that we run on behalf of other nodes, by our own sequence number."""
         self.investigations: dict[NodeId, FailureEvidence] = {}
+        """The refused connections counted so far for each member that may have crashed."""
         self._has_warned = False
         """Whether the current UDP outage has been reported."""
         self.monitor_links: list[NodeId] = []
@@ -177,13 +181,15 @@ class Prober:
         state = self._state
         assert entry is not state.me
         if not self._may_judge(entry):
-            return
+            return  # Only a leaf's anchors probe it.
         pending_seq = self.probing.get(entry.node_id)
         if pending_seq is not None:
             pending = self.probes[pending_seq]
+            # A higher purpose is a more serious one.
             pending.purpose = max(pending.purpose, purpose)
             return
 
+        # A probe has two deadlines: we ask helpers at the ack timeout, and give up at the verdict.
         # An unhealthy node waits longer, so that it doesn't blame the member for its own delays.
         factor = state.awareness.effective_score(now) + 1
         wait = ack_timeout(
@@ -194,7 +200,13 @@ class Prober:
         seq = state.next_seq()
         uses_udp = not state.involves_leaf(entry)
         self.probes[seq] = PendingProbe(
-            seq, entry.node_id, entry.boot, entry.address, purpose, verdict_at, uses_udp=uses_udp
+            seq=seq,
+            node_id=entry.node_id,
+            boot=entry.boot,
+            address=entry.address,
+            purpose=purpose,
+            verdict_at=verdict_at,
+            uses_udp=uses_udp,
         )
         self.probing[entry.node_id] = seq
         put_bounded(self._pinged, seq, _SentPing(entry.boot, now))
@@ -247,21 +259,28 @@ class Prober:
         state = self._state
         probe = self.probes.get(seq)
         if probe is None or probe.streamed:
-            return
+            return  # The probe has ended, or the target has already responded over TCP.
         target = state.table.entries[probe.node_id]
         time_left = max(0.001, probe.verdict_at - now)
 
+        # Ask other members to ping the target, in case only our own path to it is broken.
         request = PingReq(
-            seq, probe.boot, probe.address.host, probe.address.port, allowed=int(time_left * 1000.0)
+            seq=seq,
+            target=probe.boot,
+            host=probe.address.host,
+            port=probe.address.port,
+            allowed=int(time_left * 1000.0),
         )
         for helper in self._choose_helpers(target):
             probe.asked[helper.boot] = None
             state.send(helper, request)
 
+        # Also try TCP, in case only UDP is blocked.
         if target.is_leaf:
             return  # We have already pinged it over its link, and only the leaf can open another.
         if state.me.is_leaf:
-            state.out.overdue += self.monitor_links  # Only this end can replace them.
+            # A NAT may have dropped the links to our anchors, and only this end can replace them.
+            state.out.overdue += self.monitor_links
         has_link = state.linked.get(probe.node_id) == probe.boot
         if not has_link:
             # If the same process accepts the connection, that counts as its response.
@@ -279,6 +298,7 @@ class Prober:
                 return False
             if entry.state is not MemberState.ALIVE or entry.score >= UNHEALTHY_SCORE:
                 return False
+            # Except for a leaf's sake, don't open yet more links while UDP is widely blocked.
             return target.is_leaf or self._is_in_reach(entry)
 
         helpers = state.pick(state.settings.indirect_probes, can_help)
@@ -297,21 +317,23 @@ class Prober:
         state = self._state
         probe = self.end_probe(seq)
         if probe.streamed:
-            # The member is alive, but it has only responded over TCP.
+            # The member is alive, but it has only responded over TCP. Its response still improves
+            # our own health score, for which lower is better.
             state.awareness.change(-1)
             if probe.uses_udp:
                 self._mark_blocked(probe.node_id, now)
             return
         if not state.may_accuse(now):
-            return
+            return  # This node has left, or has only just recovered from a stall.
         if self._is_ack_queued(probe, now) or self._is_leaf_reconnecting(probe, now):
             return
 
         self._account_for_helpers(probe, now)
         entry = state.table.entries.get(probe.node_id)
         if entry is None or not entry.is_live or entry.boot != probe.boot:
-            return
+            return  # The process that we probed is already known to be gone.
         if probe.purpose is ProbePurpose.CONFIRM and entry.state is MemberState.SUSPECT:
+            # A peer already lists the member as dead, and this probe was its last chance.
             self.handler.declare_dead(entry, EvidenceKind.SILENCE, now)
         else:
             self.handler.accuse(
@@ -389,6 +411,7 @@ class Prober:
 
     def on_ack(self, ack: PingAck, sender: GossipSender, now: float) -> None:
         """Handle an ack, which may be for our own probe, for another node's, or too late."""
+        # Record which cluster the sender belongs to, and its health score.
         self._state.same_cluster(sender.boot, ack.cluster)
         entry = self._state.table.boots.get(sender.boot)
         if entry is not None:
@@ -399,8 +422,8 @@ class Prober:
         # After an ack over TCP, the probe goes on to find out whether UDP works too.
         is_final = is_udp or (probe is not None and not probe.uses_udp)
 
-        # This doesn't depend on `probe`. Late acks count too, so that the timeout adapts to slow
-        # members.
+        # Learn whether UDP works and how long the round trip took. This doesn't depend on `probe`:
+        # late acks count too, so that the timeout adapts to slow members.
         ping = self._pinged.get(ack.seq)
         if ping is not None and ping.target == sender.boot:
             if is_udp and entry is not None:
@@ -409,6 +432,7 @@ class Prober:
                 del self._pinged[ack.seq]
                 self._add_round_trip(sender.boot, now - ping.sent_at)
 
+        # If we sent the ping as a helper, pass the ack on under the requester's sequence number.
         indirect = self.indirect_probes.get(ack.seq)
         if indirect is not None and indirect.target == sender.boot:
             self._end_indirect_probe(ack.seq)
@@ -425,14 +449,20 @@ class Prober:
     def _acknowledge_probe(
         self, probe: PendingProbe, ack: PingAck, sender_boot: BootId, *, is_final: bool
     ) -> None:
-        """Count an ack for one of our own probes, if it comes from the target or from a helper."""
+        """Count an ack for one of our own probes, if it comes from the target or from a helper.
+
+        Args:
+            is_final: False if the ack came over TCP, although the probe also tests UDP.
+        """
         state = self._state
         is_direct = sender_boot == probe.boot
         if not is_direct and sender_boot not in probe.asked:
             return
+
+        # An ack from the target itself also says something about this node.
         if is_direct:
             if is_final:
-                state.awareness.change(-1)
+                state.awareness.change(-1)  # A lower health score is better.
             is_after_stall = ack.seq > state.settle_seq
             if is_after_stall and ack.digest == state.table.digest.total:
                 state.settle_until = -inf  # We have caught up, so the grace period can end.
@@ -443,8 +473,10 @@ class Prober:
                 # A peer lists the member as dead, and only the member itself can refute that.
                 state.send(target, DeadNotice(target.incarnation, int(MemberState.DEAD)))
             self.responded(target, streamed=is_direct and not is_final)
-        # If the target has only responded over TCP, keep waiting for its UDP ack.
-        if is_final or not probe.streamed:
+
+        # `responded` sets `probe.streamed` if the target has responded over TCP.
+        awaits_udp_ack = probe.streamed and not is_final
+        if not awaits_udp_ack:
             self.end_probe(ack.seq)
 
     def responded(self, entry: MemberEntry, *, streamed: bool) -> None:
@@ -458,8 +490,10 @@ class Prober:
             self.probes[seq].streamed = True
 
     def on_nack(self, nack: PingNack, sender: GossipSender, now: float) -> None:
+        """Handle a helper's report that it got no ack, or a reply from the wrong process."""
         probe = self.probes.get(nack.seq)
         if nack.reason is NackReason.SILENCE:
+            # The helper can't reach the target either, but its nack shows that our network works.
             if probe is not None and sender.boot in probe.asked:
                 probe.nacks[sender.boot] = None
             return
@@ -469,6 +503,9 @@ class Prober:
         if dead_address == sender.address:
             # That process has taken over a dead member's address, so treat it as a seed.
             self._state.dial_to_join(sender.address, now)
+
+        # If another known member now listens at the address of a probe's target, that is as good as
+        # a refused connection.
         if probe is None or sender.address != probe.address:
             return
         occupant = self._state.table.boots.get(sender.boot)

@@ -199,7 +199,8 @@ class RecordFetcher:
         owner = part.node_id
         pull = self._pulls.get(owner)
         if pull is None or not pull.has_started or pull.hash != part.hash:
-            return
+            return  # The part belongs to a transfer that has ended or been replaced.
+
         if part.size == 0:  # The sender doesn't have this record.
             pull.asked = None
             # If even the owner can't supply the record, the record has been superseded and a newer
@@ -207,10 +208,13 @@ class RecordFetcher:
             delay = self._state.settings.probe_interval if node_id == owner else PULL_SPREAD
             self._state.timers.set(("pull", owner), now + delay)
             return
-        if not pull.add(part.offset, part.body):
-            return
+
+        is_accepted = pull.add(part.offset, part.body)
+        if not is_accepted:
+            return  # It isn't the next part. The timer is still set, and will ask again.
 
         if pull.asked is not None:
+            # This tells the transfers that are queued behind us on the link that it is moving.
             put_bounded(self._delivered, node_id, _PartDelivery(pull.asked.sent_at, now))
             pull.asked = None
         if pull.is_complete:

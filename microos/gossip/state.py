@@ -156,9 +156,11 @@ class GossipState:
         # Spreading updates.
         self.queue = BroadcastQueue()
         self._unflooded: dict[Subject, DatagramMessage] = {}
+        """The updates that have yet to be sent over the links that stand in for UDP."""
         self.changes = 0
         """Number of updates that changed the table."""
         self._changed_at = -inf
+        """When an update last changed the table."""
         self.repairs = RepairScheduler(
             interval=settings.probe_interval, tick=min(settings.gossip_interval, 1.0)
         )
@@ -356,19 +358,21 @@ class GossipState:
         A periodic round tries to send every queued update once, whereas an eager one stops as soon
         as all new updates have been sent.
         """
-        targets = self.pick(self.settings.gossip_fanout, lambda entry: True)
+        targets = self.pick(self.settings.gossip_fanout, usable=lambda entry: True)
         if not targets:
             # There are no peers to gossip to, and any node that joins later receives the whole
             # member table by push/pull.
             self.queue.clear()
             return
 
+        # Send enough packets to hold the whole queue, up to a limit. Shortly after a change, the
+        # first one also carries our digest, so that peers notice if they have missed something.
         packet_count = min(PACKETS_MAX, 1 + self.queue.size // self.out.room)
         needs_digest = is_periodic and now - self._changed_at < DIGEST_TIME
         for number in range(packet_count):
             if not is_periodic and not self.queue.has_fresh:
                 break
-            parts = self._fill_packet(len(targets), with_digest=needs_digest and number == 0)
+            parts = self._fill_packet(copies=len(targets), with_digest=needs_digest and number == 0)
             if not parts:
                 break
             payload = pack(parts)

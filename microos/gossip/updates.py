@@ -92,6 +92,8 @@ class UpdateHandler:
         signer = self._state.signer
         if signer is None:
             return True
+
+        # Find out whose signature the update needs, and whether it would change anything.
         table = self._state.table
         match update:
             case AliveUpdate():
@@ -105,7 +107,8 @@ class UpdateHandler:
                 node_id = entry.node_id
                 is_new = update.version > entry.state_version(update.kind)
             case _:
-                return True
+                return True  # Only announcements are signed.
+
         if is_new and not signer.is_valid(node_id, signed_part(update), update.signature):
             self._state.out.emit(diagnostics.GossipDropped("proof"))
             return False
@@ -173,18 +176,22 @@ class UpdateHandler:
 
         entry = self._entry_to_update(update, now)
         if entry is None:
-            return
+            return  # The update is stale or invalid, or the table is full.
         if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
             # This update was superseded by a suspicion or death notice, but its metadata must still
             # be applied.
             self._apply_content(entry, update, sender, now)
             state.table.changed(entry)
             if not entry.is_live:
+                # That may have started a fetch of the record, which a tombstone doesn't need.
                 self._pulls.stop(entry.node_id)
             return
 
         self._mark_alive(entry, update, sender, now)
-        if sender is not None and sender.boot == update.boot and sender.route == update.address:
+        is_direct = (
+            sender is not None and sender.boot == update.boot and sender.route == update.address
+        )
+        if is_direct:
             # The update came directly from the advertised address, so no other member can still be
             # listening on that address.
             for previous in state.others_at(entry.address):
@@ -224,10 +231,12 @@ class UpdateHandler:
         self._end_suspicion(entry)
         state.table.move(entry, update.incarnation, MemberState.ALIVE, now)
         if old_state in (MemberState.DEAD, MemberState.LEFT):
-            self._revive(entry)
+            self._revive(entry)  # Probe it again, and cancel the removal of its tombstone.
         state.broadcast(("member", entry.node_id), update, now)
         state.save_soon(now)
 
+        # Report at most one change of state, and then any changes of address or content. A new
+        # member only gets the former, because it has no past to compare with.
         if is_new_member:
             self._report_join(entry)
             return
@@ -285,6 +294,7 @@ class UpdateHandler:
             self._prober.forget_process(entry.node_id)
             self._prober.round_trips.pop(entry.boot, None)
         self._state.table.set_boot(entry, update.boot)
+
         changed = entry.labels != update.labels or entry.name != update.name
         self._state.table.identify(entry, update.name, update.address)
         entry.labels = update.labels
@@ -302,6 +312,8 @@ class UpdateHandler:
             self._state.table.set_record(entry, update.inline_record, update.record_hash)
             changed = True
         else:
+            # The old record stays in use until the new one has been fetched, which reports the
+            # change itself.
             self._pulls.start(entry, sender, now)
         return changed
 
@@ -310,9 +322,12 @@ class UpdateHandler:
         if update.incarnation < self._state.me.incarnation or self._state.has_left:
             return
         if update.boot == self._state.me.boot:
+            # This is normally an echo. We have never used a higher incarnation, but peers would
+            # prefer it to our real announcement, so outbid it.
             if update.incarnation > self._state.me.incarnation:
                 self._state.raise_incarnation(update.incarnation + 1, now)
             return
+
         # This update comes either from a previous run of this node or from another process that
         # uses the same node ID. Only a running process will claim the ID a second time.
         if update.boot in self._duplicates:
@@ -321,7 +336,8 @@ class UpdateHandler:
             wait = self._state.settings.exchange_timeout
             self._state.dial(update.address, None, wait, "evidence", now)
             if now - self._duplicates[update.boot] < self._state.settings.probe_interval:
-                return
+                return  # Otherwise, the two processes would outbid each other without pause.
+
         put_bounded(self._duplicates, update.boot, now)
         self._state.raise_incarnation(update.incarnation + 1, now)
         if sender is not None:
@@ -371,6 +387,7 @@ class UpdateHandler:
         state = self._state
         is_refused = kind is EvidenceKind.REFUSED
         if entry.overridden_by(incarnation, MemberState.SUSPECT):
+            # This is the first accusation against this incarnation.
             suspicion = self._begin_suspicion(entry, incarnation, by, now)
             if is_refused:
                 suspicion.add_refused(by, now)
@@ -378,6 +395,7 @@ class UpdateHandler:
                 diagnostics.MemberSuspected(entry.node_id, entry.incarnation, by, is_refused)
             )
         elif entry.state is MemberState.SUSPECT and entry.incarnation == incarnation:
+            # The member is already a suspect, so the accusation may confirm that.
             suspicion = state.suspicions[entry.node_id]
             is_news = suspicion.confirm(by)
             if is_refused:
@@ -413,7 +431,7 @@ class UpdateHandler:
     ) -> Suspicion:
         """Mark a member as suspect, with a timeout that depends on how many could confirm that."""
         table = self._state.table
-        # Both counts include the suspect.
+        # Both counts include the suspect. Only the first includes leaves.
         member_count = table.size
         ring_size = len(table.ring)
         if not entry.is_live:
@@ -424,6 +442,7 @@ class UpdateHandler:
             ring_size += 1
 
         # The witnesses are the members that can probe the suspect, including the first accuser.
+        # `expected` is the number of confirmations that shortens the timeout to its minimum.
         if entry.is_leaf:
             witnesses = len(table.anchors(entry.node_id))
             expected = max(0, witnesses - 1)
@@ -441,6 +460,7 @@ class UpdateHandler:
             base=base,
             ceiling=base * SUSPICION_CEILING_FACTOR,
             accusers={by},
+            # Refused connections need a second witness, provided that there is one.
             refused_needed=1 if witnesses <= 1 else 2,
             refused_wait=self._state.settings.refused_wait,
         )
@@ -539,10 +559,12 @@ class UpdateHandler:
         """
         ttl = self._state.settings.reconnect_timeout
         if update.age >= ttl:
-            return False
+            return False  # The tombstone has expired.
         entry = self._state.table.entries.get(update.node_id)
-        if entry is None and update.age < ttl / 2.0:
-            # An older tombstone is expiring, and we may be among those who have already removed it.
+        # A tombstone in the second half of its TTL may be one that we have already removed, so it
+        # doesn't add an unknown member.
+        is_recent = update.age < ttl / 2.0
+        if entry is None and is_recent:
             entry = self._add_unknown(update.node_id, now)
         new_state = MemberState.DEAD if isinstance(update, DeadUpdate) else MemberState.LEFT
         if entry is None or not entry.overridden_by(update.incarnation, new_state):
@@ -557,6 +579,8 @@ class UpdateHandler:
 
         if was_live:
             self._redial_if_seed(entry.address, now)
+        # Don't report a tombstone that merely replaces an equivalent one, or that is about a member
+        # that we never knew.
         if new_state is MemberState.DEAD and was_live:
             self._state.out.emit(
                 diagnostics.MemberDied(entry.node_id, entry.boot, entry.is_refused)
@@ -585,12 +609,14 @@ class UpdateHandler:
         entry.is_refused = (
             isinstance(update, DeadUpdate) and update.evidence is EvidenceKind.REFUSED
         )
+
         # Backdate the tombstone, so that all nodes remove it at about the same time.
         ttl = self._state.settings.reconnect_timeout
         entry.since = now - update.age
         entry.expiring = update.age >= ttl / 2.0
         table.changed(entry)
 
+        # Halfway through its TTL, a tombstone leaves the digest, and at the end, the table.
         if entry.expiring:
             self._state.timers.cancel(("expiring", entry.node_id))
         else:

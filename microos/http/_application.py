@@ -327,6 +327,7 @@ class OAuthApp:
     async def _respond(
         self, function: Callable[[oauth.OAuthRequest], RawResponse], request: Request
     ) -> Response:
+        """Run one OAuth endpoint in a worker thread, subject to the limit for its client."""
         try:
             # Read the body first, so that slow uploads don't count as pending logins.
             body = await read_body(request, FORM_MAX)
@@ -334,6 +335,7 @@ class OAuthApp:
         except LimitError as error:
             return _failure(error)
         except (MicroosError, RuntimeError) as error:
+            # The client isn't authenticated, so it mustn't learn what is wrong with the node.
             return _hidden_failure(error)
 
         host = peer_of(request.scope)
@@ -380,13 +382,15 @@ class GuardMiddleware:
         self._get_node = get_node
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Authenticate a request, and pass it on with its token stored in the scope."""
         try:
             scope[TOKEN_SCOPE_KEY] = await run_in_threadpool(authenticate, scope, self._get_node)
         except (MicroosError, RuntimeError, ImportError) as error:
             # The client is still a stranger, so it learns only why it was denied, or that the
             # external provider is at fault.
             is_denial = isinstance(error, UnauthorizedError)
-            if is_denial or getattr(error, "reason", "") == "provider":
+            is_provider_failure = getattr(error, "reason", "") == "provider"
+            if is_denial or is_provider_failure:
                 response = _failure(error)
             else:
                 response = _hidden_failure(error)
@@ -394,11 +398,13 @@ class GuardMiddleware:
                 response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
             await response(scope, receive, send)
             return
+
         # Path parameters may contain slashes, so route on the raw path, in which `%2F` is still
         # encoded.
         root = scope["root_path"]
         raw_path = scope["raw_path"].decode("ascii")
         scope["path"] = root + raw_path[len(quote(root)) :]
+        # Reads count as internal work, which hides them from trace searches.
         with internal_work() if scope.get("method") == "GET" else nullcontext():
             await self._app(scope, receive, send)
 
@@ -458,6 +464,7 @@ class OperationApp:
         self._endpoint = OperationEndpoint(binding, get_node)
         self._threads = threads
         self._readers = 0
+        """The number of open streams."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
@@ -473,11 +480,13 @@ class OperationApp:
         await response(scope, receive, send)
 
     async def _stream(self, request: Request, send: Send) -> None:
+        """Send the operation's items as server-sent events, until either side ends the stream."""
         if self._readers >= self._binding.operation.readers:
             raise OverloadedError(
                 f"too many concurrent streams for {request.url.path} ({self._readers} open); "
                 "close an existing stream and retry"
             )
+
         self._readers += 1
         reader = None
         try:
@@ -493,7 +502,7 @@ class OperationApp:
         finally:
             self._readers -= 1
             if reader is not None:
-                reader.cancel()
+                reader.cancel()  # Otherwise, the operation would go on in the node's thread.
 
 
 async def _until_stopped(

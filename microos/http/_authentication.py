@@ -121,7 +121,7 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
         ... async def orders(user=Depends(microos.http.requires("orders:read"))):
         ...     return {"account": user.name}
     """
-    assert isinstance(scope, str)
+    assert isinstance(scope, str)  # `NoParentheses` is only in the signature for FastAPI to see.
     from fastapi import Depends, HTTPException, Security
     from fastapi.requests import HTTPConnection
     from fastapi.security import HTTPBearer
@@ -138,13 +138,14 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
         try:
             return authenticate_bearer(authorization, scope)
         except (UnauthorizedError, UnavailableError) as error:
-            status, value = challenge(error, scope)
-            raise HTTPException(status, str(error), {"WWW-Authenticate": value}) from error
+            status, header = challenge(error, scope)
+            raise HTTPException(status, str(error), {"WWW-Authenticate": header}) from error
 
     verified = Depends(verify)
 
     async def identity(request: Any, account: Any = verified) -> AsyncIterator[Any]:
-        # In a mounted app, `router` refers to the outer app's router.
+        # Keep the identity from leaking into the connection's next request. That takes both of
+        # these, because in a mounted app, `router` refers to the outer app's router.
         for name in ("app", "router"):
             _RequestBoundary.install(request.scope[name])
         with _RouteIdentity(account):
@@ -265,10 +266,12 @@ class WsgiAuthMiddleware:
             headers = [("WWW-Authenticate", value), ("Content-Type", JSON.decode())]
             start_response(f"{status} {HTTPStatus(status).phrase}", headers)
             return [_body(error)]
+
         # Run the request in a copied context, so that its identity doesn't leak into later requests
         # on the same thread.
         context = copy_context()
         acting = acting_as(identity)
+        # A `with` block would end the identity before the server has iterated over the body.
         context.run(acting.__enter__)
         context.run(current_request.set, environment)
         try:

@@ -134,13 +134,18 @@ class _RequestHandler(BaseHTTPRequestHandler):
         """Return the response, or None if it was a stream, which has already been sent."""
         path, _, query = self.path.partition("?")
         server = self.server
+
+        # The login and the console's own files need no token.
         if (self.command, path) == ("POST", "/console/login"):
             return log_in_owner(self._scope(), lambda: server.node)
         if self.command == "GET":
             if path == "/":
                 return server.console.page()
-            if file := re.fullmatch("/console/([^/]+)/(.+)", path):
-                return server.console.file(*file.groups())
+            if file_match := re.fullmatch("/console/([^/]+)/(.+)", path):
+                digest, name = file_match.groups()
+                return server.console.file(digest, name)
+
+        # Everything else is an API request, which `_api_request` authenticates.
         for pattern, binding, endpoint in server.routes:
             if binding.method != self.command:
                 continue
@@ -148,10 +153,10 @@ class _RequestHandler(BaseHTTPRequestHandler):
             if match is None:
                 continue
             request = self._api_request(binding, path, match.groupdict(), query)
-            if not binding.is_event_stream:
-                return endpoint.respond(request)
-            self._stream(endpoint, request)
-            return None
+            if binding.is_event_stream:
+                self._stream(endpoint, request)
+                return None
+            return endpoint.respond(request)
         raise RejectedError(f"{self.command} {path}: no such endpoint", reason="unknown_endpoint")
 
     def _api_request(

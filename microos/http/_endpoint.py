@@ -185,6 +185,7 @@ class OperationEndpoint:
         self._binding = binding
         self._operation = binding.operation
         self._version_reader = binding.version_reader()
+        """The path's GET operation, or None unless the path supports conditional writes."""
         self._get_node = get_node
 
     def respond(self, request: ApiRequest) -> RawResponse:
@@ -239,12 +240,15 @@ class OperationEndpoint:
             )
 
     def _respond(self, request: ApiRequest) -> RawResponse:
+        """Run the operation, and turn its result into a response."""
         operation = self._operation
         is_read = self._binding.method == "GET"
         arguments = self._arguments(request)
         caller = HttpCaller.from_request(self._get_node(), request)
         result, meta = caller.wait_for(self._invoke(caller, arguments))
 
+        # CloudEvents have a format of their own, without our envelope, and publishing returns
+        # nothing.
         if operation.cloudevents and not is_read:
             return RawResponse(204, HEADERS)
         if operation.cloudevents:
@@ -255,6 +259,8 @@ class OperationEndpoint:
 
         content = {"meta": meta, "data": result} if operation.has_envelope else result
         response = json_response(content)
+
+        # On a path that supports conditional requests, the resource's version is its ETag.
         if self._version_reader and hasattr(result, "version"):
             tag = f'"{result.version}"'
             response.headers["ETag"] = tag
@@ -292,6 +298,8 @@ class OperationEndpoint:
         """
         states = {member.name: member.state.name.lower() for member in current_members(node)}
         meta.nodes = len(states)
+
+        # A local operation has asked no other node, so what matters is how current this one is.
         if self._operation.local:
             status = node.statistics()
             lag = status.raft_commit_index - status.raft_applied_index
@@ -305,6 +313,7 @@ class OperationEndpoint:
         meta.missing = []
         for name, state in states.items():
             if name in missing:
+                # If gossip has no explanation, the node was simply too slow.
                 reason = "timeout" if state == "alive" else state
                 meta.missing.append(MissingNode(name, reason))
         meta.responded = len(states) - len(meta.missing)
@@ -314,9 +323,9 @@ class OperationEndpoint:
         match caller.headers.get("if-match"), caller.headers.get("if-none-match"):
             case None, None:
                 return {}
-            case None, "*":
+            case None, "*":  # The resource must not exist.
                 version = "0"
-            case str(tag), None if re.fullmatch(ETAG, tag):
+            case str(tag), None if re.fullmatch(ETAG, tag):  # It must have this version.
                 version = tag.strip('"')
             case "*", None:
                 # Any version will do, but a write can only require a specific one.
@@ -330,7 +339,9 @@ class OperationEndpoint:
                     "invalid precondition: `If-Match` must be * or the `ETag` of an earlier "
                     "response, and `If-None-Match` must be *; send only one of them"
                 )
-        return {"if_version": _parse_query(version, self._operation.parameters["if_version"].type)}
+
+        version_type = self._operation.parameters["if_version"].type
+        return {"if_version": _parse_query(version, version_type)}
 
     async def _current_version(self, caller: HttpCaller, arguments: Arguments) -> str:
         assert self._version_reader is not None

@@ -44,13 +44,16 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
         "type": event.topic,
         "sequence": str(event.position),
     }
+
+    # A value without a content type was published from Python, and is written as JSON unless it
+    # consists of bytes.
     if event.content_type or event.value is not None:
         attributes["datacontenttype"] = event.content_type or JSON
     # Serialize the data ourselves, because the SDK's writer would emit NaN, and would use Python's
     # `repr` for content types such as `image/svg+json`.
     if isinstance(event.value, bytes):
         attributes["datacontenttype"] = event.content_type or "application/octet-stream"
-        attributes["data_base64"] = event.value
+        attributes["data_base64"] = event.value  # The JSON encoder writes bytes as base64.
     elif event.value is not None:
         attributes["data"] = to_jsonable(event.value)
     return attributes

@@ -106,6 +106,7 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
         for name, value in (attributes | raw).items()
         if value is not None
     }
+
     # If the ID were missing, the SDK would generate one, which would defeat deduplication.
     for name in REQUIRED_ATTRIBUTES:
         if not strings.get(name):
@@ -115,9 +116,11 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
     if "time" in strings:
         time = strings["time"]
         try:
-            datetime.fromisoformat(time)
+            datetime.fromisoformat(time)  # This only validates. The original string is kept.
         except ValueError as error:
             raise ValueError(f"time: expected 2026-12-31T18:00:00Z, got {time!r}") from error
+
+    # The SDK checks the rest. Report its first complaint in the same form as ours.
     try:
         return _create(strings, data)
     except CloudEventValidationError as error:
@@ -135,16 +138,19 @@ def _create(attributes: dict[str, str], data: Any) -> CloudEvent:
 
 def _to_new_event(event: BaseCloudEvent) -> NewEvent:
     """Convert a CloudEvent to the form in which it is published."""
+    # Take out the attributes that become fields of the event. What remains is its metadata.
     metadata = dict(event.get_attributes())
     del metadata["specversion"]
     event_id = metadata.pop("id")
     topic = metadata.pop("type")
     key = metadata.pop("partitionkey", metadata.get("subject", ""))
     content_type = metadata.pop("datacontenttype", "")
+
     try:
         check_publishable(topic)
     except ValueError as error:
         raise ValueError(f"type: {error}") from error
+
     kind = media_type(content_type)
     return NewEvent(
         topic=topic,
@@ -153,6 +159,7 @@ def _to_new_event(event: BaseCloudEvent) -> NewEvent:
         traceparent=metadata.get("traceparent", ""),
         value=_value(event.get_data(), kind),
         key=key,
+        # A CloudEvent's ID is only unique together with its source.
         id=f"{metadata['source']} {event_id}",
         metadata=metadata,
     )

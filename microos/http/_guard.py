@@ -63,7 +63,7 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
     if kind == "bearer" and b"." in token:  # Only an account's access token has dots.
         _check_origin(scope)
         access_token = token.decode("latin-1")
-        get_node().auth.verify(access_token)
+        get_node().auth.verify(access_token)  # This raises unless the token is valid.
         return access_token
 
     # The two other kinds of token are only valid on this machine.
@@ -74,6 +74,9 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
         logins = features_of(handle_of_node(node)).kernel.console_logins
         if logins.is_session(token.decode("latin-1")):
             return OWNER
+
+    # Only the node token is left, so an unknown or expired session is rejected here too. If the
+    # node has no token, an empty one must not match.
     if not node.http_token or not compare_digest(token, node.http_token.encode()):
         raise UnauthorizedError(
             "the API requires the node's token or an access token; open the URL printed by "
@@ -145,17 +148,20 @@ def _check_origin(scope: Mapping[str, Any]) -> None:
 def _check_source(scope: Mapping[str, Any]) -> None:
     """Raise `UnauthorizedError` unless a request comes directly from this machine."""
     for address in (scope.get("client"), scope.get("server")):
+        # Each is a pair of a host and a port, or None if the server doesn't know it.
         if not (address and _is_loopback(address[0])):
             raise UnauthorizedError(
                 "the API is only available on the loopback interface; use http://127.0.0.1 or an "
                 "SSH tunnel"
             )
+
     # A proxy on this machine connects over loopback, wherever its client is.
     for name, _ in scope["headers"]:
         if name in FORWARDED or name.startswith(b"x-forwarded-"):
             raise UnauthorizedError(
                 "the API does not accept proxied requests; connect to the node directly"
             )
+
     # So does a browser that runs a website's script, but it names that site in `Host` after DNS
     # rebinding, and otherwise in `Origin`.
     hosts = _header_values(scope, b"host")

@@ -208,15 +208,19 @@ class AuthorizationServer:
     # Back-channel endpoints.
 
     def _token(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
+        """Exchange a grant for tokens, and return the fields of the response (RFC 6749, §5.1)."""
         auth = self._get_node().auth
         kind = _required(form, "grant_type")
         scopes = form["scope"].split() if "scope" in form else None
         options = {"address": request.host, "issuer": self._issuer(request)}
+
         if kind == "client_credentials":
             client, secret = _credentials(request, form)
+            # The client acts for itself. A user's name and password aren't accepted here.
             token = auth.issue(client, secret, scopes=scopes, user=False, **options)
         elif kind == "authorization_code":
             client, secret = _credentials(request, form)
+            # A user has logged in, and the client redeems the code from the redirect.
             token = auth.logins.exchange(
                 client,
                 _required(form, "code"),
@@ -232,6 +236,7 @@ class AuthorizationServer:
             )
         else:
             raise _oauth_error("unsupported_grant_type", f"unsupported grant type {kind!r}")
+
         fields = {
             "access_token": token.access_token,
             "token_type": "Bearer",
@@ -311,13 +316,15 @@ class AuthorizationServer:
         scopes = query["scope"].split() if "scope" in query else allowed
         attempt = _LoginAttempt(request, form, query, scopes)
 
+        # From here on, the redirect URI can be trusted, so errors go back to the client.
         try:
             _check_login(query)
             check_login_scopes(client, scopes, allowed)
         except RejectedError as error:
             description = sanitize_description(str(error))
             return self._redirect_back(attempt, error=error.reason, error_description=description)
-        if not form:
+
+        if not form:  # The user has only just arrived, and has submitted nothing yet.
             return self._login_page(attempt)
         if form.get("answer") == "deny":
             return self._redirect_back(attempt, error="access_denied")
@@ -328,8 +335,10 @@ class AuthorizationServer:
         form = attempt.form
         cookie = _login_cookie(attempt.request)
         # Another website can submit the form, but it can't read the cookie that the form repeats.
-        if not cookie or not compare_digest(form.get("form", "").encode(), cookie.encode()):
+        repeated_cookie = form.get("form", "")
+        if not cookie or not compare_digest(repeated_cookie.encode(), cookie.encode()):
             return self._login_page(attempt, "This page has expired, or cookies are disabled.", 403)
+
         try:
             code = self._get_node().auth.logins.authorize(
                 attempt.client,
@@ -358,7 +367,12 @@ class AuthorizationServer:
     def _login_page(
         self, attempt: _LoginAttempt, problem: str = "", status: int = 200
     ) -> RawResponse:
-        value = _login_cookie(attempt.request) or token_urlsafe()
+        """Render the login form, with `problem` as an alert above it if there is one."""
+        # The form repeats the cookie's value, which `_check_password` compares. An existing cookie
+        # is kept, because it also identifies a returning browser.
+        csrf_token = _login_cookie(attempt.request) or token_urlsafe()
+
+        # The scopes finish a sentence that the template begins.
         scope_items = "".join(f"<li>{escape(scope)}</li>" for scope in attempt.scopes)
         scope_list = f", and asks for:</p>\n<ul>{scope_items}</ul>" if scope_items else ".</p>"
         alert = f'<p role="alert">{escape(problem)}</p>' if problem else ""
@@ -366,12 +380,14 @@ class AuthorizationServer:
             problem=alert,
             client=escape(attempt.client),
             scopes=scope_list,
-            value=escape(value),
+            value=escape(csrf_token),
             name=escape(attempt.form.get("username", "")),
         )
+
         # `Lax` makes the browser send the cookie even when another website links to this page.
-        cookie = f"{COOKIE}={value}; HttpOnly; Max-Age={COOKIE_TTL}; Path=/; SameSite=Lax"
+        cookie = f"{COOKIE}={csrf_token}; HttpOnly; Max-Age={COOKIE_TTL}; Path=/; SameSite=Lax"
         auth = self._get_node().auth
+        # Behind a proxy that terminates TLS, only the issuer may show that the browser uses HTTPS.
         if attempt.request.url.startswith("https:") or auth.issuer().startswith("https:"):
             cookie += "; Secure"
         return _page("Log in", content, status, cookie)

@@ -67,12 +67,20 @@ async def endpoint_schemas(node: Node) -> dict[str, Schema]:
 def document(
     bindings: Sequence[HttpBinding], endpoints: Mapping[str, Schema], cluster: str, url: str
 ) -> Schema:
-    """Return the OpenAPI document for an API whose base path is `url`."""
+    """Return the OpenAPI document for an API whose base path is `url`.
+
+    Args:
+        bindings: The admin operations.
+        endpoints: The schemas of the running service endpoints, from `endpoint_schemas`.
+    """
+    # msgspec returns a reference for each type, in order, and the named schemas that they point to.
+    # The helpers below add further ones to `schemas`.
     types = [RequestFailure, ResponseMeta, *(each.operation.result for each in bindings)]
     references, schemas = msgspec.json.schema_components(types, ref_template=REF)
     error, meta, *results = references
     _add_field_descriptions(types, schemas)
 
+    # Each admin operation is one method of a path.
     paths: dict[str, Schema] = {}
     for binding, result in zip(bindings, results, strict=True):
         operation = binding.operation
@@ -85,10 +93,12 @@ def document(
             **_request(binding, schemas),
             "responses": _success(binding, result, meta) | ERROR_RESPONSES,
         }
+
     # Each endpoint's path is a copy of the generic one for calls, with more specific types.
     for name, schema in endpoints.items():
         call = _call(name, schema, schemas, meta)
-        paths[f"/calls/{quote(name)}"] = {"post": paths["/calls/{endpoint}"]["post"] | call}
+        generic_call = paths["/calls/{endpoint}"]["post"]
+        paths[f"/calls/{quote(name)}"] = {"post": generic_call | call}
 
     failure = _response("The request failed.", JSON, _object(error=error))
     return {
@@ -120,6 +130,7 @@ def _request(binding: HttpBinding, schemas: Schema) -> Schema:
     _, components = msgspec.json.schema_components([operation.arguments], ref_template=REF)
     # This describes all of the arguments at first, and those in the path are then taken out.
     body = components.pop(body_name)
+
     parameters = []
     for parameter in operation.parameters.values():
         name = parameter.name
@@ -136,8 +147,10 @@ def _request(binding: HttpBinding, schemas: Schema) -> Schema:
     parameters += _header_parameters(binding)
 
     if binding.has_body and operation.cloudevents:
+        # The body consists of CloudEvents instead of the arguments, so their types aren't needed.
         content = {EVENT: {"schema": CLOUD_EVENT}, BATCH: {"schema": _array(CLOUD_EVENT)}}
         return {"parameters": parameters, "requestBody": {"required": True, "content": content}}
+
     for name, component in components.items():
         schemas.setdefault(name, component)  # An existing one may already have descriptions.
     if not binding.has_body:
@@ -210,21 +223,36 @@ def _field_descriptions(struct: type) -> list[tuple[str, str]]:
 
 
 def _call(name: str, schema: Schema, schemas: Schema, meta: Schema) -> Schema:
-    """Describe a call of one service endpoint, and add the endpoint's types to `schemas`."""
+    """Describe a call of one service endpoint, and add the endpoint's types to `schemas`.
+
+    Args:
+        schema: The endpoint's own schema.
+        schemas: The document's named schemas.
+        meta: The schema of a response's `meta` field.
+    """
     # Endpoints may define different types of the same name, so each gets a prefix, in which the
     # characters that OpenAPI forbids in a component's name are escaped.
     prefix = re.sub(r"[^\w.-]", lambda match: f"-{ord(match[0]):x}", name, flags=re.ASCII)
     for inner, definition in schema.get("$defs", {}).items():
         schemas[f"{prefix}.{inner}"] = _rewrite_refs(definition, prefix)
-    arguments, result = _rewrite_refs(list(signature_of({**schema, "$defs": {}})), prefix)
+
+    # The definitions are components now, so keep `signature_of` from repeating them.
+    arguments, result = signature_of({**schema, "$defs": {}})
+    arguments = _rewrite_refs(arguments, prefix)
+    result = _rewrite_refs(result, prefix)
+
+    # Narrow the generic call's body. It may omit the arguments if none of them is required.
     arguments["additionalProperties"] = False
     required = ["arguments"] if arguments["required"] else []
     body = _narrow(schemas["CallCollectArguments"], arguments=arguments)
+    content = {JSON: {"schema": body | {"required": required}}}
+
+    # Narrow its response in the same way. A stream's items are collected in an array.
     if "yields" in schema:
         result = _array(result)
     data = _narrow(schemas["CallOutcome"], result=result)
     success = _response("The result.", JSON, _object(meta=meta, data=data))
-    content = {JSON: {"schema": body | {"required": required}}}
+
     return {
         "operationId": f"call.{prefix}",
         "summary": f"Call {name}.",

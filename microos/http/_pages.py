@@ -87,6 +87,8 @@ class Console:
         response = self._respond("index.html", self._page, "no-cache")
         if provider is None or not provider.settings.console_client_id:
             return response
+
+        # The page's script reads what it needs for the login from a `meta` tag.
         settings = provider.settings
         metadata = provider.metadata
         parameters = dict(each.split("=", 1) for each in settings.console_parameters)
@@ -95,16 +97,19 @@ class Console:
             "client": settings.console_client_id,
             "parameters": {"scope": "openid"} | parameters,
         }
+        # The provider's endpoints are only known once discovery has succeeded.
         if metadata is not None and metadata.token_endpoint:
             login |= {
                 "authorize": metadata.authorization_endpoint,
                 "token": metadata.token_endpoint,
             }
+            # The script calls the token endpoint itself, so the policy must allow that origin.
             # Discovery has checked the host name, so it can't inject a directive.
             endpoint = urlsplit(metadata.token_endpoint)
             response.headers["Content-Security-Policy"] = POLICY.format(
                 import_map=self._import_map_hash, provider=f" {endpoint.scheme}://{endpoint.netloc}"
             )
+
         tag = f'<meta name="provider" content="{escape(msgspec.json.encode(login).decode())}">'
         response.body = response.body.replace(b"</head>", f"{tag}\n</head>".encode())
         return response

@@ -56,11 +56,15 @@ class RequestsAdapter(BaseAdapter):
         host = url.hostname or ""
         if not is_service(self._node, host, url.port):
             return self._inner.send(request, **options)
+
+        # A body that is a file or an iterator can only be sent once.
         may_retry = request.method in IDEMPOTENT and isinstance(request.body, bytes | str | None)
+        # There is another attempt only if the previous one has failed and can be retried. Its
+        # `with` block then swallows any exception, so the caller gets the outcome of the last one.
         response = None
         for attempt in attempts(self._node, host, may_retry=may_retry):
             if response is not None:
-                response.close()
+                response.close()  # Release the connection of the failed attempt.
                 response = None
             with attempt as instance:
                 sent = request.copy()

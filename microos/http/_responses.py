@@ -142,7 +142,11 @@ def retry_headers(error: Exception) -> dict[str, str]:
 
 
 def error_response(error: Exception) -> RawResponse:
+    """Return the JSON response that reports an error, with the status code for its kind."""
     kind, status = classify(error)
+
+    # The response names a microos error class and its reason, so any other exception borrows those
+    # of the closest one. The message is still its own.
     if isinstance(error, errors.MicroosError):
         public = error
     elif kind == "rejected":
@@ -150,15 +154,21 @@ def error_response(error: Exception) -> RawResponse:
     else:
         public = errors.UnavailableError()
     reason = str(public.reason)
+    # A reason can refine the status, but only for a request that wasn't executed.
     if isinstance(public, errors.RejectedError | errors.UnavailableError):
         status = STATUSES.get(reason, status)
+
+    # If validation has failed, point to the invalid field.
     details: Any = public.facts.get("details", ())
     if isinstance(error.__cause__, msgspec.ValidationError):
         # msgspec's messages look like "Expected `int`, got `str` - at `$.limit`".
         message, _, path = str(error.__cause__).rpartition(" - at `$")
-        if message:
+        if message:  # It is empty if the error names no field.
             details = [InvalidField(path.strip("`."), message)]
-    failure = RequestFailure(kind, type(public).__name__, reason, str(error), details)
+
+    failure = RequestFailure(
+        kind=kind, type=type(public).__name__, reason=reason, message=str(error), details=details
+    )
     response = json_response({"error": failure}, status)
     response.headers.update(retry_headers(error))
     return response

@@ -42,8 +42,11 @@ def scrape_cluster(
     """Collect the cluster's metrics in the node's thread, and render them in the calling one."""
     access = features_of(node).kernel.access
     timeout = _timeout_per_process(headers)
+    # This path is outside the API, but it borrows the API's caller to authorize the scrape and to
+    # reach the node's thread. The token is filled in below, if one is needed.
     request = ApiRequest(method="GET", path="", token="", headers=headers, names={}, query={})
     caller = HttpCaller.from_request(node, request)
+
     # Only an enforced policy requires a token, so the mode must be known before anything is served.
     if not access.is_known:
 
@@ -61,6 +64,7 @@ def scrape_cluster(
         caller.token = authenticate(scope, get_node)
         caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
 
+    # Only Prometheus and compatible agents send this header.
     purpose: MetricPurpose = "prometheus" if TIMEOUT_HEADER in headers else "scrape"
     reporter = features_of(node).metric_reporter
     report: ClusterReport = caller.wait_for(reporter.scrape(MetricRequest(purpose), timeout))

@@ -75,6 +75,7 @@ class ConnectionTable:
         if self._count < limit:
             return True
 
+        # These are the connections of the client that has the most, oldest first.
         busiest = max(self._clients.values(), key=len)
         log_event(log_sparingly, "warning", "http.crowded", client=busiest[0].source, limit=limit)
         # Aborting a connection doesn't free its place while its request runs, so the count can
@@ -83,11 +84,13 @@ class ConnectionTable:
             return False
         is_busiest = busiest[0].source == client
         # The busiest client replaces only one connection at a time, so a flood is cheap to shed.
+        # Its newest one is in the state "accepted" until the event loop has set it up.
         if is_busiest and busiest[-1].state == "accepted":
             return False
 
         # Displace the oldest connection on which the server is waiting for the client. A request
-        # in progress is only interrupted for the sake of another client.
+        # in progress is only interrupted for the sake of another client. If all are closed
+        # already, there is nothing to abort: their places are freed when their requests finish.
         live = [each for each in busiest if each.state != "closed"]
         waiting = [each for each in live if each.is_waiting]
         if waiting:
@@ -235,27 +238,29 @@ class _FairServer(uvicorn.Server):
     async def _accept_batch(self, tasks: asyncio.TaskGroup) -> None:
         """Accept up to a backlog's worth of connections, or until enough have been displaced."""
         loop = asyncio.get_running_loop()
-        evictions_max = self._table.evictions + EVICTIONS_MAX
+        evictions_before = self._table.evictions
         for _ in range(BACKLOG):
             try:
                 # This only yields to the event loop if the backlog is empty.
                 accepted, peer = await loop.sock_accept(self._listener)
-            except OSError:
+            except OSError:  # The process has probably run out of file descriptors.
                 await asyncio.sleep(ACCEPT_BACKOFF)
                 return
             if not self._table.make_room(client_of(peer[0])):
                 accepted.close()
                 continue
+
             # The connection enters the table now, so that it counts before its task has run.
             connection = HttpConnection(
                 self._table,
-                peer[:2],
+                peer[:2],  # An IPv6 address has two more fields after the host and the port.
                 config=self.config,
                 server_state=self.server_state,
                 app_state=self.lifespan.state,
             )
             tasks.create_task(self._connect(connection, accepted))
-            if self._table.evictions >= evictions_max:
+            # Displaced connections keep their descriptors until the event loop has had a turn.
+            if self._table.evictions - evictions_before >= EVICTIONS_MAX:
                 return
 
     async def _connect(self, connection: HttpConnection, accepted: socket.socket) -> None:

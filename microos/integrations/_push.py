@@ -53,6 +53,7 @@ async def push_to_websocket(
     async with subscription as messages:
         if websocket.application_state is WebSocketState.CONNECTING:
             await websocket.accept()
+
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(_send_all, websocket, messages)
@@ -65,8 +66,10 @@ async def push_to_websocket(
             [error] = group.exceptions
         else:
             return
-        # Exception handlers, as for `WebSocketException`, don't look into groups. Raising the error
-        # inside the `except` clause would make the group its context.
+
+        # The task group has wrapped a single error. Raise it bare, because exception handlers, as
+        # for `WebSocketException`, don't look into groups. Doing so inside the `except` clause
+        # would make the group its context.
         raise error
 
 

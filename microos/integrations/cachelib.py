@@ -88,6 +88,8 @@ class BucketCache(BaseCache):
             )
         if evict and durable:
             raise ValueError(f"bucket {bucket!r}: a durable cache can't evict; pass evict=False")
+
+        # The first key signs, and all of them verify.
         secret_keys = [secret_key, *secret_key_fallbacks]
         self._bucket = SignedBucket(
             bucket, lambda: secret_keys, logger, evict=evict, durable=durable

@@ -88,11 +88,14 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
                 f"remove {', '.join(map(repr, unknown))} from the CONFIG of MicroosChannelLayer, "
                 f"whose options are {_OPTIONS}; the MICROOS setting says where the cluster is"
             )
+
         is_name = isinstance(prefix, str) and re.fullmatch(r"[\w.-]{1,40}", prefix, re.ASCII)
         _require(is_name, "prefix", prefix, "up to 40 letters, digits, '.', '_' or '-'")
+
         durations = {"expiry": expiry, "group_expiry": group_expiry, "timeout": timeout}
         for name, seconds in durations.items():
             _require(_is_positive(seconds), name, seconds, "a positive number of seconds")
+
         _require(_is_positive(capacity), "capacity", capacity, "a positive number")
         capacities = channel_capacity or {}
         are_capacities = isinstance(capacities, Mapping) and all(
@@ -107,8 +110,15 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         self.channel_capacity = self.compile_capacities(capacities)
         self.group_expiry: float = group_expiry
         """Seconds after `group_add` at which a membership ends."""
-        self._options = MailboxOptions(prefix, expiry, group_expiry, timeout, self.get_capacity)
+        self._options = MailboxOptions(
+            prefix=prefix,
+            expiry=expiry,
+            group_expiry=group_expiry,
+            timeout=timeout,
+            capacity_of=self.get_capacity,
+        )
         self._mailboxes: Mailboxes | None = None
+        """Created on first use, and again whenever the process's node has been replaced."""
 
     async def new_channel(self, prefix: str = "specific") -> str:
         """Return the name of a new channel that only this process can read.

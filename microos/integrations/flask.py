@@ -80,19 +80,26 @@ class Microos:
         """
         if "microos" in app.extensions:
             raise RuntimeError(f"the application {app.name!r} already has a Microos extension")
-        # Flask indexes handlers by blueprint and status code. The application's own one prevails.
+
+        # Don't replace the application's own handler. Flask indexes handlers by blueprint and by
+        # status code, and ours has neither.
         if MicroosError not in app.error_handler_spec[None][None]:
             app.register_error_handler(MicroosError, _handle_error)
         app.extensions["microos"] = self
+
+        # A request passes the health endpoints first, then `wsgi_app` below, and then tracing.
         traced: Any = app.wsgi_app
         if not isinstance(traced, WsgiTracingMiddleware):
             traced = WsgiTracingMiddleware(traced)
 
         def wsgi_app(environment: Any, start_response: Any) -> Iterable[bytes]:
-            # Try only once, so that an outage doesn't delay the views that don't need the node.
+            # Open the node at each process's first request. Try only once, so that an outage
+            # doesn't delay the views that don't need the node.
             if self._process_id != os.getpid():
                 self._process_id = os.getpid()
                 open_if_available(self.node)
+
+            # Make it the request's current node, unless it has failed to open or has stopped.
             opened = self.node._node  # type: ignore[attr-defined]
             running_node = opened if opened in nodes else None
             with using_node(running_node):

@@ -167,12 +167,15 @@ class _NodeMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
+            # A WebSocket or the lifespan only needs the current node.
             with using_node(self._installation.node):
                 return await self._app(scope, receive, send)
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         if path in self._health_paths:
             return await self._serve_health(path, scope, receive, send)
 
+        # Watch the response, to learn whether it has started and whether it is an event stream.
+        # Only the streams of GET requests are ended on shutdown, because browsers resume those.
         streams = self._streams if scope["method"] == "GET" else None
         response = WatchedResponse(send, streams)
         node = self._installation.node
@@ -182,7 +185,8 @@ class _NodeMiddleware:
         except Exception as error:
             if response.has_started:  # It is too late to send another status.
                 raise
-            if not await _respond_to_error(error, scope, receive, send):
+            has_responded = await _respond_to_error(error, scope, receive, send)
+            if not has_responded:  # It isn't a microos error.
                 raise
         finally:
             if token is not None:

@@ -502,11 +502,18 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None,
         timeout: float | None,
     ) -> dict[K, Version]:
-        """Write or delete keys, and raise one error that accounts for all the failures."""
+        """Write or delete keys, and raise one error that accounts for all the failures.
+
+        Args:
+            entries: Maps each of the caller's keys to its encoded key and value. A value of None
+                deletes the key.
+            ttl_ms: The TTL of the values, or 0 for no expiry.
+        """
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
         writes = list(entries.values())
         results = await in_node(self._write_all(writes, ttl_ms, consistency_one, wait))
+
         written: dict[K, Version] = {}
         failed: dict[K, MicroosError] = {}
         for key, result in zip(entries, results, strict=True):
@@ -648,6 +655,7 @@ class Bucket(Handle, Generic[T]):
         attempted_values: list[T] = []
 
         def apply_change(entry: bytes | None) -> bytes:
+            """Return the entry that replaces the stored one. This runs once for each attempt."""
             if entry is None or is_tombstone(entry):
                 old_value = deepcopy(initial)  # `change` may mutate its argument and be retried.
                 remaining_ms = 0
@@ -657,6 +665,8 @@ class Bucket(Handle, Generic[T]):
             new_value = change(old_value)
             attempted_values.append(new_value)
 
+            # An explicit TTL comes first, then what remains of the old one (0 if there is none),
+            # and then the bucket's.
             keeps_expiry = new_ttl is None and remaining_ms != 0
             ttl_ms = remaining_ms if keeps_expiry else ttl_to_ms(new_ttl or self._ttl)
             data = self._encode_value(key, new_value)
@@ -750,7 +760,15 @@ class Bucket(Handle, Generic[T]):
         consistency: ConsistencyLevel | None,
         timeout: float | None,
     ) -> Awaitable[Version]:
-        """Validate the arguments that `put` and `delete` share, and return the write to await."""
+        """Validate the arguments that `put` and `delete` share, and return the write to await.
+
+        Args:
+            value: The encoded value, or None to delete the key.
+            ttl_ms: The TTL, or 0 for no expiry.
+            condition: The version that the key must have, 0 if the key must be absent, or None for
+                an unconditional write.
+            version: The version of an uncertain write that this one retries, if any.
+        """
         encoded_key = encode_key(key)
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
@@ -762,6 +780,7 @@ class Bucket(Handle, Generic[T]):
                 "consistency='one' cannot be combined with if_absent or if_version, because "
                 "conditional writes require a quorum; omit the consistency argument"
             )
+
         return in_node(
             self._write(
                 encoded_key,

@@ -151,12 +151,15 @@ class KafkaConsumer(GroupConsumer):
         group = self._groups.state_machine.groups.get(declared.group)
         if group is None or self._twin.session is None:
             raise UnavailableError("the consumer has left its group")
-        core = self.core = PushedConsumerCore(
+
+        core = PushedConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
             may_isolate=self._may_isolate,
         )
+        self.core = core
         self.has_joined.set()  # The group's start is fixed, so it can't miss an event any more.
+
         # The twin's lease also covers a hung event loop and the revocation of this node.
         unregister = self._twin.session.on_lost(partial(session.end, "expired"))
         has_stopped = trio.Event()
@@ -164,19 +167,23 @@ class KafkaConsumer(GroupConsumer):
             async with trio.open_nursery() as nursery:
                 session.on_lost(nursery.cancel_scope.cancel)
                 dispatcher = self._start_dispatcher(core, session, nursery)
-                member = _Membership(self, core, session, dispatcher, has_stopped, group.since)
+                member = _Membership(
+                    self, core, session, dispatcher, has_stopped=has_stopped, since=group.since
+                )
                 nursery.start_soon(self._discover, member)
                 nursery.start_soon(self._send_failure_updates)
                 nursery.start_soon(self._wake, core, session, dispatcher)
+
                 poller = _Poller(self.cluster, member, self._subscriber.value_type)
                 poller.start(declared.group, self._subscriber.timeout)
                 await poller.has_exited.wait()
-                session.end("revoked")
+                session.end("revoked")  # This cancels the nursery, and with it the handlers.
         finally:
-            session.end("revoked")
+            session.end("revoked")  # An error or a cancellation skips the call above.
             self.core = None
             unregister()
             has_stopped.set()  # Only now may the polling thread give up the partitions.
+
         # If the lease ended first, the thread is still closing its consumer.
         await poller.has_exited.wait()
         if poller.error is not None:
@@ -297,14 +304,18 @@ class _Membership:
         self._session = session
         self._dispatcher = dispatcher
         self._has_stopped = has_stopped
+        """Set once the handlers have exited."""
         self.since = since
         """The Unix time at which the group starts in a partition without a committed offset."""
         self.topics: list[str] = []
+        """The topics that the polling thread should subscribe to."""
         self._partitions: list[Partition] = []
         """The assigned partitions. The core knows each one by its index."""
         self._numbers: dict[Partition, int] = {}
+        """The index of each partition in `_partitions`."""
         self._backpressure = Backpressure(core, consumer.node_cores)
         self._commit_at = 0.0
+        """The earliest time for the next commit, unless it is urgent or has to renew the lease."""
         self._confirmed_at = self._clock.now()
         """When the last commit was requested. It has succeeded by the next call to `exchange`."""
 
@@ -318,12 +329,25 @@ class _Membership:
             self._core.assign(msgspec.structs.replace(progress, partition=number), end)
 
     async def exchange(self, batch: _Batch, is_revoked: bool) -> _PollerActions:
-        """Accept new events and return the next actions, once the previous ones are done."""
+        """Accept new events and return the next actions, once the previous ones are done.
+
+        Args:
+            is_revoked: Whether Kafka is taking the partitions away in a rebalance.
+
+        Raises:
+            _MembershipLostError: If the lease has ended.
+        """
         core = self._core
         now = self._clock.now()
+
+        # The polling thread only calls again if the commit that we asked for has succeeded. That
+        # renews the lease, and lets the *announced* events start: after a crash, an event must be
+        # committed as running before it may run.
         starts_announced = core.has_announced  # Read this first, because `committed` resets it.
         core.committed()
         self._renew_lease(now)
+
+        # Hand the new events to the core, and start what can be started.
         for partition, (events, until) in batch.items():
             if partition in self._numbers:
                 core.push(self._numbers[partition], events, until)
@@ -335,19 +359,22 @@ class _Membership:
         self._dispatcher.dispatch()
 
         actions = _PollerActions(topics=self.topics, must_leave=must_leave)
-        # After a crash, each event needs a commit before it starts. A poll can't be interrupted, so
-        # wait for such events here, or every one of them would also cost two poll timeouts.
+        # A poll can't be interrupted, so wait here if the handlers are about to need a commit.
+        # Otherwise, every announced event would also cost two poll timeouts.
         awaits_commit = is_releasing or starts_announced
         if awaits_commit or self._is_full():
             await self._wait_for_handlers(now + COMMIT_INTERVAL, awaits_commit=awaits_commit)
             actions.may_poll = not self._is_full()
+
         actions.commits = self._due_commits(now)
         if self._session.lost:  # Cancelled handlers leave the core in an undefined state.
             raise _MembershipLostError
         if actions.commits:
             self._confirmed_at = now
+
         actions.paused = {self._partitions[number] for number in self._backpressure.paused}
         actions.has_partitions = bool(core.partitions)
+        # Leaving and announced events both wait for the next exchange, so they keep the timeout 0.
         if not must_leave and not core.has_announced:
             actions.poll_timeout = COMMIT_INTERVAL
         return actions
@@ -424,6 +451,7 @@ class _Poller:
         self._problem = ""
         self.has_exited = trio.Event()
         self.error: MicroosError | None = UnavailableError("the consumer lost its partitions")
+        """Why the thread has exited, or None if the consumer left its group in an orderly way."""
 
     def start(self, group: str, handler_timeout: float) -> None:
         # librdkafka accepts at most one day.
@@ -439,6 +467,7 @@ class _Poller:
             raise _MembershipLostError from None
 
     def _run(self, options: dict[str, Any]) -> None:
+        """Poll until the membership ends, and then leave the group. This is the whole thread."""
         consumer = None
         try:
             consumer = Consumer(options)
@@ -447,12 +476,13 @@ class _Poller:
         except KafkaException as error:
             self.error = self._cluster.translate(error.args[0])
         except _MembershipLostError:
-            pass
+            pass  # The initial value of `error` describes this case.
         finally:
             self._is_lost = True  # `close` runs the rebalancing callbacks, which must do nothing.
             # Closing hands the partitions to another consumer, so stop the handlers first.
             with suppress(_MembershipLostError):
-                time.sleep(self._call(self._member.end))
+                delay = self._call(self._member.end)
+                time.sleep(delay)
             if consumer is not None:
                 with suppress(KafkaException):
                     consumer.close()
@@ -496,25 +526,32 @@ class _Poller:
         events: defaultdict[Partition, list[StoredEvent]] = defaultdict(list)
         for message in messages:
             error = message.error()
-            if error is not None and error.code() != KafkaError._PARTITION_EOF:
+            is_at_end = error is not None and error.code() == KafkaError._PARTITION_EOF
+            if error is not None and not is_at_end:
                 self._handle_error(error)
                 continue
+
             topic = cluster.topic_of(message)
             partition = topic, message.partition()
             offset = message.offset()
-            if offset != self._next.get(partition, offset):
+            expected_offset = self._next.get(partition, offset)
+            if offset != expected_offset:
                 self._handle_offset_jump(consumer, partition, offset)
-            # The end of a partition may follow offsets without events, such as commit markers, so
-            # it counts as progress too.
-            partition_events = events[partition]
-            if error is None:
-                partition_events.append(from_kafka(message, topic, cluster.name, self._hint))
-                offset += 1
-            self._next[partition] = offset
-        return {
-            partition: (partition_events, base_position(*partition) + self._next[partition] - 1)
-            for partition, partition_events in events.items()
-        }
+
+            if is_at_end:
+                # The end of a partition may follow offsets without events, such as commit markers,
+                # so it counts as progress too, and puts the partition in the batch.
+                events.setdefault(partition, [])
+                self._next[partition] = offset
+            else:
+                events[partition].append(from_kafka(message, topic, cluster.name, self._hint))
+                self._next[partition] = offset + 1
+
+        batch: _Batch = {}
+        for partition, partition_events in events.items():
+            read_until = base_position(*partition) + self._next[partition] - 1
+            batch[partition] = (partition_events, read_until)
+        return batch
 
     def _handle_error(self, error: KafkaError) -> None:
         if error.fatal():
@@ -566,25 +603,35 @@ class _Poller:
         self._rebalances += 1
         if self._is_lost or not partitions:
             return
+
+        # Find the offsets that Kafka still has. A negative committed offset means that the group
+        # has never committed in that partition, which then starts at the group's start time.
         cluster = self._cluster
         committed = self._read_commits(consumer, partitions)
         firsts = cluster.offsets(committed, since=0)
         ends = cluster.offsets(committed, since=None)
         uncommitted = [partition for partition, commit in committed.items() if commit.offset < 0]
         starts = cluster.offsets(uncommitted, self._member.since)
+
         assigned = {}
         claims = []
         for partition, commit in committed.items():
             base = base_position(*partition)
-            progress = from_commit(starts.get(partition, commit.offset), commit.metadata, base)
-            if partition not in starts:
+            if partition in starts:
+                progress = from_commit(starts[partition], commit.metadata, base)
+            else:
+                progress = from_commit(commit.offset, commit.metadata, base)
                 progress = self._fit_to_log(partition, progress, firsts[partition], ends[partition])
-            # If the previous owner's last commit didn't release the partition, it has crashed.
+            # If the previous owner's last commit didn't release the partition, it has crashed. The
+            # core only tells apart none, one and several crashes, so the count stops at two.
             crashes = progress.crashes if progress.releases else progress.crashes + 1
             progress = msgspec.structs.replace(progress, crashes=min(2, crashes), releases=False)
-            assigned[partition] = (progress, base + ends[partition] - 1)
-            claims.append(cluster.topic_partition(partition, *to_commit(progress, base)))
-        # Mark the partitions as owned first, so that even an immediate crash is noticed.
+            last_position = base + ends[partition] - 1
+            assigned[partition] = (progress, last_position)
+            offset, metadata = to_commit(progress, base)
+            claims.append(cluster.topic_partition(partition, offset, metadata))
+
+        # Commit the partitions as unreleased first, so that even an immediate crash is noticed.
         self._commit(consumer, claims)
         consumer.assign(
             [TopicPartition(each.topic, each.partition, each.offset) for each in claims]

@@ -174,9 +174,18 @@ class KafkaProducer:
     async def _publish(
         self, path: DataPath | None, records: Sequence[EventRecord], timeout: float
     ) -> list[int]:
-        """Queue the records from the caller's loop, and wait for all of their delivery reports."""
+        """Queue the records from the caller's loop, and wait for all of their delivery reports.
+
+        Args:
+            path: The caller's data path, or None if the call runs in the node's thread.
+
+        Returns:
+            The position of each record.
+        """
         scheduler = self._kernel.calls.scheduler if path is None else path.scheduler
         deadline = self._clock.now() + timeout
+
+        # Connecting, creating a topic and ending an outage all need the node's thread.
         topics = {record.topic for record in records}
         producer = self._producer
         if producer is None or self._is_down or not topics <= self._topics:
@@ -187,6 +196,8 @@ class KafkaProducer:
                     "published; check that Kafka is running",
                     reason="deadline",
                 )
+
+        # The calls of one loop iteration are queued together; see `_LoopCalls`.
         count = len(records)
         done = scheduler.waiter()
         call = _PublishCall(
@@ -194,16 +205,18 @@ class KafkaProducer:
         )
         calls = self._loops.get(scheduler)
         if calls is None:
-            calls = _LoopCalls(scheduler, self._queue, partial(self._loops.pop, scheduler))
+            calls = _LoopCalls(scheduler, self._queue, on_idle=partial(self._loops.pop, scheduler))
             self._loops[scheduler] = calls
         calls.add(call)
         try:
-            await done.wait(do_nothing)
+            await done.wait(do_nothing)  # Queued records can't be withdrawn on cancellation.
         finally:
             calls.remove(call)
+
         if call.failure is not None:
             raise call.failure
-        if call.missing or call.error is not None:
+        has_timed_out = call.missing > 0
+        if has_timed_out or call.error is not None:
             self._topics -= topics  # Somebody may have deleted them.
             raise self._not_delivered(call, timeout)
         return call.positions

@@ -14,8 +14,8 @@ import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import accumulate
-from operator import attrgetter, sub
+from itertools import accumulate, pairwise
+from operator import attrgetter
 
 import msgspec
 
@@ -52,15 +52,17 @@ class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
 def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
     """Return the offset and the metadata to commit for a partition with a base position."""
     pending = sorted(progress.pending, key=attrgetter("position"))
-    position = progress.position
-    first = pending[0].position if pending else position + 1  # The first unhandled position.
+    read_until = progress.position
+    first = pending[0].position if pending else read_until + 1  # The first unhandled position.
+
+    # Shorten the list of pending events until the metadata fits. An empty one always does.
     while True:
         positions = [first, *(each.position for each in pending)]
         metadata = _OffsetMetadata(
-            position=position - first,
+            position=read_until - first,
             crashes=progress.crashes,
             is_released=progress.releases,
-            gaps=list(map(sub, positions[1:], positions)),
+            gaps=[later - earlier for earlier, later in pairwise(positions)],
             attempted={
                 each.position - first: (each.attempts, each.is_running, each.crashes)
                 for each in pending
@@ -71,9 +73,10 @@ def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
         text = MARK + b64encode(compressed).decode()
         if len(text) <= METADATA_MAX:
             return first - base, text
+
         # Treat the later half of the events as unread, at the price of redelivering some.
         half = len(pending) // 2
-        position = pending[half].position - 1
+        read_until = pending[half].position - 1
         pending = pending[:half]
 
 

@@ -50,19 +50,26 @@ WINDOW_GROWTH = 8
 def scan(
     cluster: KafkaCluster, ranges: dict[Partition, range]
 ) -> Iterator[tuple[Partition, StoredEvent]]:
-    """Yield the events in some offset ranges. Delete a partition from `ranges` to skip its rest."""
+    """Yield the events in some offset ranges.
+
+    `ranges` is also the list of what remains to be read: the scan deletes each partition that it
+    has finished, and the caller can delete one to skip its rest.
+    """
     for partition, offsets in list(ranges.items()):
         if not offsets:
             del ranges[partition]
     if not ranges:
         return
-    with cluster.reading({each: offsets.start for each, offsets in ranges.items()}) as consumer:
+
+    starts = {partition: offsets.start for partition, offsets in ranges.items()}
+    with cluster.reading(starts) as consumer:
         deadline = monotonic() + STALL_TIMEOUT
-        active = set(ranges)
+        fetching = set(ranges)
         while ranges:
             trio.from_thread.check_cancelled()
             if monotonic() > deadline:
                 raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
+
             for message in poll(consumer, POLL_TIMEOUT):
                 is_at_end = _is_end_of_partition(message)
                 partition = (cluster.topic_of(message), message.partition())
@@ -72,12 +79,15 @@ def scan(
                 deadline = monotonic() + STALL_TIMEOUT
                 if not is_at_end and message.offset() in offsets:
                     yield partition, cluster.event_of(message)
+                # Offsets can have gaps, so the range's last one may never arrive. A later offset or
+                # the end of the partition therefore finishes it too.
                 if is_at_end or message.offset() + 1 >= offsets.stop:
                     ranges.pop(partition, None)  # The caller may have deleted it already.
-            finished = active - ranges.keys()
+
+            finished = fetching - ranges.keys()
             if finished:  # Otherwise, librdkafka would go on fetching them.
                 consumer.pause([cluster.topic_partition(each) for each in finished])
-                active -= finished
+                fetching -= finished
 
 
 def _is_end_of_partition(message: Any) -> bool:
@@ -92,11 +102,12 @@ def search(
     cluster: KafkaCluster, event_filter: EventFilter, count: int, reverse: bool
 ) -> list[StoredEvent]:
     """Return the first `count` matching events, or the last ones, newest first, with `reverse`."""
-    partitions = cluster.partitions(event_filter.patterns) if count else []
+    partitions = cluster.partitions(event_filter.patterns) if count != 0 else []
     starts = cluster.offsets(partitions, event_filter.since)
     ends = cluster.offsets(partitions, since=None, stable=True)
     unread = {each: range(starts[each], ends[each]) for each in partitions}
     results = _PartitionMatches(cluster, event_filter, count, reverse=reverse)
+
     # Kafka can only read forward, so a reverse search reads ever larger windows from the end. A
     # forward search needs only one round.
     window = count
@@ -107,6 +118,9 @@ def search(
                 ranges[partition] = offsets[-window:] if reverse else offsets
         if not ranges:
             return results.merged()
+
+        # Only what precedes this round's ranges stays unread, which is nothing in a forward search.
+        # Note that first, because reading empties `ranges`.
         for partition, offsets in ranges.items():
             unread[partition] = range(starts[partition], offsets.start)
         results.read(ranges)

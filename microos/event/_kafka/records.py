@@ -90,26 +90,32 @@ def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, 
     """Return the value and the headers of an event's Kafka record."""
     value = record.data
     content_type = record.content_type
+    timestamp = _EPOCH + record.time * _MICROSECOND
     # The client library cuts a string at a NUL, so arbitrary text is passed as bytes.
     headers: list[tuple[str, Any]] = [
         ("ce_specversion", "1.0"),
         ("ce_id", (original_id(record) or record.id).encode()),
         ("ce_source", _source(cluster, record.origin)),
         ("ce_type", record.topic),
-        ("ce_time", msgspec.json.encode(_EPOCH + record.time * _MICROSECOND)[1:-1]),  # Unquoted.
+        ("ce_time", msgspec.json.encode(timestamp)[1:-1]),  # RFC 3339, without the quotes.
     ]
+
+    # Without a content type, the value is our own MessagePack, so translate it for other consumers.
+    # The checksum lets `from_kafka` tell whether anybody has changed it since.
     if not content_type:
         value, content_type, is_exact = _render(record.data)
         exact = b"" if is_exact else b64encode(record.data)
         headers.append((EXACT_VALUE, b"%08x%b" % (crc32(value), exact)))
     headers.append(("content-type", content_type))
+
     if span := record.span:
         # The trace ID (16 bytes) is followed by the span ID (8), the flags (1) and any headers.
-        flags = span[24] if span[24:] else 0
+        flags = span[24] if len(span) > 24 else 0
         parent = format_traceparent(span[:16], int.from_bytes(span[16:24]), flags)
         headers.append(("traceparent", parent))
-        if span[25:]:
+        if len(span) > 25:
             headers += unpack_headers(span[25:]).items()
+
     for name, text in record.metadata.items():
         escaped = ESCAPE + name if name.startswith(_RESERVED_PREFIXES) else name
         headers.append((escaped, text.encode()))
@@ -147,16 +153,21 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
         hint: The type that the reader expects, which decides how to read a value of unknown type.
     """
     headers = _headers(message)
+    # This is the publishing service or node, or None if the record comes from outside the cluster.
     own_origin = _own_origin(cluster, headers.get("ce_source", ""))
+
     data = message.value()
     content_type = headers.pop("content-type", "")
     # An event in structured mode has its attributes in the value. If this cluster published the
-    # record, however, such a value is just the application's payload.
+    # record, however, such a value is just the application's payload. The comparison with `JSON`
+    # only saves parsing the usual content type.
     if own_origin is None and content_type != JSON and media_type(content_type) == STRUCTURED:
         data, content_type = _unwrap(data, headers)
         own_origin = _own_origin(cluster, headers.get("ce_source", ""))
     data, content_type = _value(data, content_type, headers.pop(EXACT_VALUE, ""), hint)
     if len(data) > limits.EVENT_MAX:
+        # Empty JSON is a value that no handler can decode. The marker goes first, so that it
+        # survives if the metadata is truncated.
         headers = {"microos.oversized": str(len(data)), **headers}
         data = b""
         content_type = JSON
@@ -169,12 +180,14 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     origin = source if own_origin is None else own_origin
     time = _time(headers.pop("ce_time", ""), message)
     headers.pop("ce_specversion", None)
+    # A type that differs from the topic is information, so it stays in the metadata.
     if headers.get("ce_type") == topic:
         del headers["ce_type"]
     span = _span(headers)
     metadata = _metadata(headers) if headers else headers
 
     key = (message.key() or b"").decode("utf-8", _INVALID_TEXT)
+    # Slicing with `_TEXT` truncates a string to the length that a record allows.
     record = EventRecord(
         topic,
         key[_TEXT],

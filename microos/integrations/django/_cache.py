@@ -152,12 +152,16 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             prefix = self.key_prefix
         if version is None:
             version = self.version
+        # Stored keys include the prefix and the version, so build the pattern as a key is built.
+        # Wildcards in the prefix must only match themselves.
         full_pattern = self.key_func(
             _fnmatch_pattern_of(pattern), glob.escape(str(prefix)), version
         )
+
         batch_size = itersize or limits.KV_BULK_KEYS
         deleted = 0
         with self._outage_policy():
+            # A hashed key can only be matched by reading its payload, which `_delete_matches` does.
             names = self._candidates(full_pattern)
             for start in range(0, len(names), batch_size):
                 deleted += self._delete_matches(names[start : start + batch_size], full_pattern)
@@ -324,8 +328,8 @@ def _problems_of(alias: str, entry: Mapping[str, Any]) -> Iterator[tuple[str, st
     if not isinstance(ignores_outages, bool):
         yield f"invalid IGNORE_EXCEPTIONS: {ignores_outages!r}", "Use True or False."
 
-    uses_cache = conf.settings.SESSION_ENGINE == "django.contrib.sessions.backends.cache"
-    if ignores_outages and uses_cache and alias == conf.settings.SESSION_CACHE_ALIAS:
+    sessions_use_cache = conf.settings.SESSION_ENGINE == "django.contrib.sessions.backends.cache"
+    if ignores_outages and sessions_use_cache and alias == conf.settings.SESSION_CACHE_ALIAS:
         yield (
             "the sessions are in a cache with IGNORE_EXCEPTIONS, so an outage would log users out, "
             "and Django would retry each new session 10,000 times",

@@ -37,6 +37,8 @@ def disconnect() -> None:
 
 
 def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a handler or task, so that it neither finds stale connections nor leaks its own."""
+
     @wraps(function)
     def run(*arguments: Any) -> Any:
         _begin()
@@ -49,6 +51,8 @@ def _with_connections(function: Callable[..., Any]) -> Callable[..., Any]:
     async def run_async(*arguments: Any) -> Any:
         # The ORM runs in a thread. Without a context, all handlers would queue for the same one.
         async with ThreadSensitiveContext() as context:
+            # A new thread has no stale connections, so it only needs preparing if it has to borrow
+            # those of a running `TestCase`.
             if _testing.has_transaction():
                 await sync_to_async(_begin)()
             try:

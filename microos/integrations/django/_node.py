@@ -112,21 +112,29 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         """Return the context manager that opens the node in the process's current role."""
         if self not in lazy_nodes:
             raise ImproperlyConfigured(f'add "{_project.APP}" to INSTALLED_APPS to use its node')
+
+        # Choose the settings and services by role; see the table in the module's docstring.
         settings = _project.project_options().settings
         self._opened_for_test = self._is_test()
         if self._opened_for_test:
             settings = _testing.private_settings(settings)
-            services = all_services() if apps.ready else []  # An app may use the cache on import.
+            # An app may use the cache on import, before the services are known. `_opened` then
+            # replaces this node once Django is ready.
+            services = all_services() if apps.ready else []
             self._task_backends = _project.task_backend_aliases() if apps.ready else None
         elif not self._is_serving:
+            # This is a command or a script.
             settings = self._as_visitor(settings)
             services = []
         elif self._has_project_services:
             services = all_services()
         else:
+            # This web server leaves the project's services to the workers. An empty service still
+            # names its node.
             services = [Service(_project.service_name())]
-        # `LazyNode` recognizes our lifespan hooks by these. They would otherwise wait for the node
-        # to open, while the node waits for them.
+
+        # `LazyNode` recognizes our lifespan hooks by their services. They would otherwise wait for
+        # the node to open, while the node waits for them.
         self._services = services
         return _block(settings, services, is_test=self._opened_for_test)
 

@@ -142,6 +142,7 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         # The worker only receives the path, so that has to lead back to this function.
         if _import_task(task.module_path).func is not task.func:
             raise InvalidTask(f"{task.module_path} is another task; give each its own name")
+
         call = QueuedCall(
             path=task.module_path,
             args=as_json(args),
@@ -152,12 +153,16 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
             run_after=task.run_after,
             enqueued_at=timezone.now(),
         )
-        # Without `QUEUES`, any name is allowed, so workers can't know them in advance.
+
+        # Find the microos task that serves the queue. Without `QUEUES`, any name is allowed, so
+        # workers can't know them in advance, and all of them share the default queue's task.
         queue = task.queue_name if self.queues else base.DEFAULT_TASK_QUEUE_NAME
         name = _function_name(self.alias, queue, is_async=iscoroutinefunction(task.func))
         due = None if call.run_after is None else call.run_after.timestamp()
         tasks = process_node().tasks.with_options(priority=call.priority, at=due)
-        handle = tasks.enqueue(remote(f"{_project.service_name()}.{name}", returns=Any), call)
+        queue_task = remote(f"{_project.service_name()}.{name}", returns=Any)
+        handle = tasks.enqueue(queue_task, call)
+
         result = call.result(task, handle.id)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
