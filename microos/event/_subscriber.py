@@ -635,7 +635,7 @@ class GroupConsumer:
                 continue
 
             if page.missing:
-                # Accepting the page would skip the missing chunks for good, so first give the
+                # Accepting the page would skip the missing chunks permanently, so first give the
                 # nodes that hold them time to come back.
                 now = self._clock.now()
                 give_up_at = min(give_up_at, now + UNAVAILABLE_EVENTS_TIMEOUT)

@@ -618,7 +618,7 @@ class Prober:
             return
         ongoing = self.investigations.get(entry.node_id)
         if ongoing is not None and now - ongoing.opened < self._state.settings.probe_interval:
-            return  # Starting over would discard the refusals that we have already counted.
+            return  # Starting over would discard the refused connections counted so far.
         self.drop_evidence(entry.node_id)
         self.investigations[entry.node_id] = FailureEvidence(entry.boot, needed, opened=now)
         self.probe(entry, ProbePurpose.URGENT, now)
