@@ -79,7 +79,8 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
     clock = kernel.runtime.clock
     group = kernel.log.group
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
-    routes = (item.partition("=") for item in kernel.settings.kv.backends)
+
+    # A node that stores no keys, or holds no Raft log, reports zeros for them.
     store_memory = 0.0
     if kernel.settings.ring.participate:
         with suppress(NoQuorumError):  # The node hasn't started yet.
@@ -88,7 +89,11 @@ def collect_symptoms(kernel: Kernel, routing: Routing, kv: Kv) -> Symptoms:
     sync_latency = sync_pending = 0.0
     if group is not None:
         sync_latency, sync_pending = group.disk_latency
-    embedded_buckets = tuple(pattern for pattern, _, url in routes if url == "cluster")
+
+    # Each item reads `PATTERN=URL`, where the URL `cluster` stands for the embedded store.
+    backends = (item.partition("=") for item in kernel.settings.kv.backends)
+    embedded_buckets = tuple(pattern for pattern, _, url in backends if url == "cluster")
+
     return Symptoms(
         circuits=tuple(routing.open_circuits()[:ITEMS_MAX]),
         rejected=_rejected(kernel)[:ITEMS_MAX],

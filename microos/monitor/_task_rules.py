@@ -57,13 +57,16 @@ def _check_overdue_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_backlog(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the functions whose tasks wait because workers are broken, absent or too slow."""
     for each in snapshot.tasks.counts:
         if each.handed_back:
             yield _handed_back_finding(each)
             continue
+
         age = snapshot.tasks.now - each.queued_since
         if not each.queued or age < snapshot.thresholds.consumer_delay:
             continue
+
         name = each.name
         waiting = pluralize(each.queued, "waiting task")
         if not each.has_workers:
@@ -76,8 +79,10 @@ def _check_backlog(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "only slow, start more workers, or raise `task.processes` or the function's limits"
             )
         else:
-            continue
-        yield Finding("task_backlog", "warning", "task", name, problem, advice, each.queued_since)
+            continue  # The backlog is old, but the workers aren't falling behind.
+        yield Finding(
+            "task_backlog", "warning", "task", name, problem, advice, since=each.queued_since
+        )
 
 
 def _handed_back_finding(counts: TaskCounts) -> Finding:
@@ -120,54 +125,63 @@ def _check_postponed(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_schedules(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    """A `stopped` schedule is left to `service_down`, which ends when the service is forgotten."""
+    """Report the active schedules whose next tick is overdue, or whose last one is in the future.
+
+    A `stopped` schedule is left to the rule `service_down`, whose finding ends when the service is
+    forgotten.
+    """
     for each in snapshot.tasks.schedules:
         if each.state != "active":
             continue
+
         late = snapshot.tasks.now - each.next_tick
         if late > OVERDUE_TIME:
             yield Finding(
-                "schedule_overdue",
-                "warning",
-                "task",
-                each.name,
-                f"the schedule of {each.name} has been due for {late:.0f} s without a run",
-                "`task.cron_stalled` in `microos logs --level warning` gives the reason",
-                each.next_tick,
+                check="schedule_overdue",
+                level="warning",
+                kind="task",
+                subject=each.name,
+                problem=f"the schedule of {each.name} has been due for {late:.0f} s without a run",
+                advice="`task.cron_stalled` in `microos logs --level warning` gives the reason",
+                since=each.next_tick,
             )
+
         ahead = each.last_tick - snapshot.tasks.now
         if ahead > OVERDUE_TIME:
             yield Finding(
-                "schedule_paused",
-                "warning",
-                "task",
-                each.name,
-                f"the schedule of {each.name} won't run for {ahead:.0f} s, because a clock that "
-                "was ahead has already caused those ticks",
-                "check the clocks of the voters; if a run can't wait, enqueue it yourself",
+                check="schedule_paused",
+                level="warning",
+                kind="task",
+                subject=each.name,
+                problem=f"the schedule of {each.name} won't run for {ahead:.0f} s, because a clock "
+                "that was ahead has already caused those ticks",
+                advice="check the clocks of the voters; if a run can't wait, enqueue it yourself",
             )
 
 
 def _check_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Compare the largest backlog with the size at which its function would be turned away."""
     tasks = snapshot.tasks
-    if not tasks.largest_size:
-        return
+    if tasks.largest_size == 0:
+        return  # No function has a backlog.
+
     # A backlog may grow to `SHARE_OF_FREE_SPACE` times the space that it leaves free, so its limit
     # is the solution of `share = SHARE_OF_FREE_SPACE * (left_by_others - share)`.
     left_by_others = tasks.quota - tasks.backlog_size + tasks.largest_size
     share = max(1.0, left_by_others * SHARE_OF_FREE_SPACE / (SHARE_OF_FREE_SPACE + 1))
     used = tasks.largest_size / share
+
     if used > QUOTA_WARNING:
+        function = tasks.largest or "one function"
         yield Finding(
-            "task_quota",
-            "critical" if used > QUOTA_CRITICAL else "warning",
-            "cluster",
-            "",
-            f"the backlog of {tasks.largest or 'one function'} uses {min(used, 1):.0%} of its "
+            check="task_quota",
+            level="critical" if used > QUOTA_CRITICAL else "warning",
+            kind="cluster",
+            subject="",
+            problem=f"the backlog of {function} uses {min(used, 1):.0%} of its "
             f"share of the task quota of {tasks.quota / limits.MIB:.3g} MiB, beyond which "
             "enqueuing it fails",
-            "add workers, cancel waiting tasks, or raise `task.quota` on the voters",
+            advice="add workers, cancel waiting tasks, or raise `task.quota` on the voters",
             links=(FindingLink("Tasks", "#/tasks"),),
         )
 

@@ -104,9 +104,12 @@ def usage_from_metrics(node: str, families: dict[str, MetricFamily]) -> Resource
     """Return the part of a node's usage that its metrics describe, given the metrics by name."""
 
     def value(name: str) -> float:
-        found = families[name].samples[0].value if name in families else 0.0
-        assert isinstance(found, float)
-        return found
+        """Return the only sample of a metric, or 0 if this platform doesn't provide it."""
+        if name not in families:
+            return 0.0
+        sample = families[name].samples[0]
+        assert isinstance(sample.value, float)
+        return sample.value
 
     delay = families["microos_loop_delay_seconds"].samples[0].value
     assert isinstance(delay, Distribution)

@@ -240,6 +240,8 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     learners = [node_id for node_id in holders if node_id not in configuration.voters]
     outside = _live_outsiders(view)
 
+    # Learners fill the places among the `log_replicas` that the voters leave. If too many holders
+    # of the log are shutting down, we want some more beyond that limit.
     voter_count = len(holders) - len(learners)
     room = max(0, view.log_replicas - voter_count)
     wanted = set(_best_learners(view, learners, outside, room))
@@ -250,6 +252,8 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     if added:
         return ConfigurationChange(add_learners=tuple(added[:LEARNERS_PER_CHANGE]))
 
+    # Remove the decommissioned learners, and then the surplus ones. The leader never
+    # removes itself, because `next_action` has it transfer leadership first.
     removed = [node_id for node_id in configuration.learners if _is_decommissioned(view, node_id)]
     removed += [node_id for node_id in learners if node_id not in wanted]
     if view.me in removed:
@@ -295,6 +299,7 @@ def _best_learners(
         return candidates
 
     def seniority(node_id: NodeId) -> tuple[bool, float, NodeId]:
+        """Sort the current learners first, which avoids needless changes, and then the oldest."""
         member = view.members.get(node_id)
         since = inf if member is None else member.since
         return node_id not in learners, since, node_id
@@ -422,6 +427,7 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     excess = max(0, len(voting) - target_size)
 
     def suitability(node_id: NodeId) -> tuple[object, ...]:
+        """Return a key that sorts the least suitable voter first. Earlier criteria weigh more."""
         others = [other for other in voting if other != node_id]
         return (
             not _is_decommissioned(view, node_id),
@@ -431,7 +437,7 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
             [-penalty for penalty in _penalties(view, node_id, others)],
         )
 
-    # Among equally suitable voters, the one with the highest ID goes first.
+    # The second sort is stable, so among equally suitable voters, the highest ID is dropped first.
     followers = sorted((node_id for node_id in voting if node_id != view.me), reverse=True)
     surplus = sorted(followers, key=suitability)[:excess]
 
@@ -440,7 +446,8 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     demotions_max = max(1, (len(view.configuration.voters) - 1) // 2)
     healthy_surplus = [node_id for node_id in surplus if _is_healthy(view, node_id)]
     postponed = healthy_surplus[demotions_max:]
-    return [node_id for node_id in voting if node_id not in surplus or node_id in postponed]
+    dropped = [node_id for node_id in surplus if node_id not in postponed]
+    return [node_id for node_id in voting if node_id not in dropped]
 
 
 def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChange | None:
@@ -563,6 +570,7 @@ def _best_spares(
     best: list[NodeId] = []
 
     def rank(node_id: NodeId) -> tuple[object, ...]:
+        """Prefer a node that is staying, then one that fits the voters so far, then the oldest."""
         return (
             _is_stopping(view, node_id),
             _penalties(view, node_id, [*voting, *best]),

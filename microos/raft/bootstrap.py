@@ -247,20 +247,26 @@ class Bootstrap:
             cluster_id: 16 random bytes.
             now: The node's clock, in seconds.
         """
-        self._me = me
         assert len(cluster_id) == 16
+        self._me = me
         self._seeds = seeds
-        self._may_vote = bool(seeds.entries)
         self._digest = xxh3(encode(seeds))
+        """Identifies the seed list in messages that don't carry all of it."""
         self._settings = settings
         self._random = random
         self._cluster_id = cluster_id
         self._out = BootstrapEffects()
+
+        # The acceptor's state. If the seed list has changed, `_resumed` may clear `_may_vote`.
+        self._may_vote = bool(seeds.entries)
         self._state = self._resumed(state)
         self._highest = self._state.promised
         """The highest ballot seen so far."""
+
+        # The proposer's state.
         self._acceptors = AcceptorSet()
         self._eligible: tuple[NodeId, ...] = ()
+        """The live nodes that may become the new cluster's voters."""
         self._quorum_since = inf
         """When a quorum of the acceptors became reachable, or infinity if there is none."""
         self._next_leap = now
@@ -269,6 +275,7 @@ class Bootstrap:
         """The earliest time at which this node may start a round."""
         self._round: _PaxosRound | None = None
         self._cluster: InitialCluster | None = None
+        """The result, once the bootstrap has completed."""
 
     def _resumed(self, state: BootstrapState | None) -> BootstrapState:
         fresh = BootstrapState(self._seeds)
@@ -319,16 +326,22 @@ class Bootstrap:
 
     def receive(self, message: BootstrapMessage, sender: NodeId, now: float) -> None:
         """Process a message from another node. Invalid messages are ignored."""
+        # The result isn't tied to a ballot or a seed list, so even a node that can't vote takes it.
         if isinstance(message, BootstrapChosen):
             if _is_valid(message.cluster):
                 self._finish(message.cluster, chosen_here=False)
             return
         if isinstance(message, SeedView):
             return  # These are meant for `SeedCensus`.
+
+        # The rest is Paxos. A proposer records its own votes directly, without any messages.
         if not self._may_vote or sender == self._me:
             return
-        if not self._has_same_seeds(message, sender) or self._throttles_ballot(message, now):
+        if not self._has_same_seeds(message, sender):
+            return  # Quorums of different seed lists needn't overlap.
+        if self._throttles_ballot(message, now):
             return
+
         match message:
             case BootstrapPrepare() | BootstrapAccept():
                 self._respond_to_proposer(message, sender, now)
@@ -383,7 +396,7 @@ class Bootstrap:
         """Act as an acceptor: promise a ballot (phase 1b) or accept its value (phase 2b)."""
         ballot = message.ballot
         if ballot.proposer != sender:
-            return
+            return  # Ballots are only unique as long as each node uses its own.
         if self._cluster is not None:
             # The bootstrap is over, but if we only know the cluster's ID, we can't announce it.
             if self._cluster.voters:
@@ -394,7 +407,8 @@ class Bootstrap:
         if ballot < self._state.promised:
             self._send(sender, BootstrapReject(ballot, self._digest, self._state.promised))
             return
-        # Back off to avoid dueling with the other proposer.
+
+        # Give way to this proposer, so that we don't keep preempting each other's ballots.
         self._not_before = max(self._not_before, now + self._round_timeout())
         if self._round is not None and self._round.ballot < ballot:
             self._end_round()

@@ -127,6 +127,7 @@ class CompositeStateMachine:
         assert SYSTEM not in self._state_machines
         self.epoch = epoch
         self._sessions = SessionTable()
+
         self.applied = Index(0)
         """Index of the last applied entry."""
         self.time = 0
@@ -168,14 +169,19 @@ class CompositeStateMachine:
         self.time = max(self.time, entry.time)
         stamp = CommandStamp(self.epoch, entry.index, entry.term, self.time)
         self.applied = entry.index
+
+        # Raft's own entries never reach a state machine, and have no result.
         if entry.kind == EntryKind.CONFIGURATION:
             self.configuration = decode_configuration(entry.data)
         if entry.kind == EntryKind.EMPTY:
             # Each leader begins its tenure with a no-op entry, which holds its boot ID.
-            tenure = Tenure(entry.index, int.from_bytes(entry.data[:8]))
+            boot = int.from_bytes(entry.data[:8])
+            tenure = Tenure(entry.index, boot)
             self.tenures = (*self.tenures, tenure)[-TENURES_MAX:]
         if entry.kind != EntryKind.COMMAND:
             return ApplyResult(entry.index)
+
+        # A malformed command is committed like any other, so raising would halt every member.
         try:
             command = decode_command(entry.data)
         except RemoteProtocolError:
@@ -212,7 +218,10 @@ class CompositeStateMachine:
     def _perform(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
-        """Pass a command that isn't a duplicate to its state machine, and return the result."""
+        """Pass a command that isn't a duplicate to its state machine, and return the result.
+
+        The events that it causes are appended to `events`, each with its state machine's number.
+        """
         if command.state_machine == SYSTEM:
             body = _system_command(command.body)
             if body is None:
@@ -222,6 +231,7 @@ class CompositeStateMachine:
                     "expected a command for the system state machine",
                 )
             return self._system(body, stamp, events)
+
         state_machine = self._state_machines.get(command.state_machine)
         if state_machine is None:
             return rejected(
@@ -230,10 +240,12 @@ class CompositeStateMachine:
                 f"state machine {command.state_machine} is not supported by nodes running an older "
                 "release of microos; upgrade all nodes",
             )
+
         outcome = state_machine.apply(SessionId(command.session), command.body, stamp)
         self.changed_at[command.state_machine] = stamp.index
         events.extend((command.state_machine, event) for event in outcome.events)
         if outcome.admission_change is not None:
+            # The command may have revoked a machine's access, which concerns all state machines.
             self._release_revoked(outcome.admission_change, stamp, events)
         return outcome.result
 
@@ -267,6 +279,8 @@ class CompositeStateMachine:
                 result = EndSessionsResult(())  # This command has no result type of its own.
                 system_events = ()
         events.extend((SYSTEM, event) for event in system_events)
+
+        # What a session held, such as its locks, is released at the same index at which it ends.
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
         if ended:
             for number, state_machine in self._state_machines.items():
@@ -312,14 +326,15 @@ class CompositeStateMachine:
         """Like `snapshot`, but copy the serialized state into chunks only as they are consumed."""
         system = encode(
             _SystemState(
-                self.applied,
-                self.time,
-                self.configuration,
-                self._sessions.snapshot(hides_results=hides_results),
-                self.cluster_version,
-                self.tenures,
+                index=self.applied,
+                time=self.time,
+                configuration=self.configuration,
+                sessions=self._sessions.snapshot(hides_results=hides_results),
+                cluster_version=self.cluster_version,
+                tenures=self.tenures,
             )
         )
+
         # Serialize every state machine now, because entries may be applied while the caller is
         # still consuming the chunks.
         chunks = [
@@ -364,7 +379,12 @@ class CompositeStateMachine:
         self._load(empty_states | self._reassemble(chunks))
 
     def projection_chunks(self, node_id: NodeId, projections: Mapping[int, bytes]) -> list[bytes]:
-        """Return chunks that carry `projections` and its own sessions to an untrusted client."""
+        """Return the chunks that an untrusted client receives instead of a snapshot.
+
+        Args:
+            node_id: The client, which only gets to see its own sessions.
+            projections: The part of each state machine that the client may read, by number.
+        """
         # Only a member ever returns a cached result, so the client's sessions come without them.
         own_sessions = tuple(
             SessionSnapshot(session_id, info, acknowledged=0, results=())
@@ -372,14 +392,15 @@ class CompositeStateMachine:
             if info.node_id == node_id
         )
         system = _SystemState(
-            self.applied,
-            self.time,
-            self.configuration,
-            own_sessions,
-            self.cluster_version,
-            self.tenures[-1:],
+            index=self.applied,
+            time=self.time,
+            configuration=self.configuration,
+            sessions=own_sessions,
+            cluster_version=self.cluster_version,
+            tenures=self.tenures[-1:],  # Only the latest leader's.
         )
         chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system)))
+
         for number, projection in projections.items():
             version = self._state_machines[number].version
             if projection:
@@ -439,7 +460,11 @@ class CompositeStateMachine:
             type(state_machine)().restore(joined.get(number, b""))
 
     def _reassemble(self, chunks: Iterable[bytes]) -> dict[int, bytes]:
-        """Join the chunks of each state machine. Raises the same errors as `restore`."""
+        """Return the serialized state of each state machine in `chunks`, keyed by its number.
+
+        Raises:
+            RemoteProtocolError: If a chunk is malformed, or has an unknown number or version.
+        """
         parts: dict[int, list[_SnapshotChunk]] = {}
         for data in chunks:
             chunk = _decode_chunk(data)

@@ -173,6 +173,8 @@ class Raft:
         self._next_leap = now
         """The earliest time at which the term may take another implausibly large step."""
 
+        # The recovered state. Changes to the commit index aren't always persisted, so it may lag
+        # behind `applied`, which can only cover committed entries.
         self.term = hard_state.term
         self.vote = hard_state.vote
         """The candidate voted for in `term`; empty if none."""
@@ -189,6 +191,8 @@ class Raft:
         self.leadership: Leadership | None = None
         """Leader-only state, or None while this member isn't the leader."""
         self._tally: VoteTally | None = None
+        """The votes received so far, or None while this member isn't campaigning."""
+        # A random first request number keeps a response from before a restart from matching.
         self._reads = ReadIndexQueue(random.randrange(1 << 62))
         self._timer = ElectionTimer(settings, random, now, grant_after=grant_after)
         if configurations.voters(self.configuration) == (id,):
@@ -430,9 +434,10 @@ class Raft:
         self._apply_queue.check(self.commit)
         assert configurations.is_valid(self.configuration)
         assert self.term >= self._writes.submitted.term
-        assert self.term > 0 or not self.vote
+        assert self.term > 0 or self.vote == NO_VOTE  # The first election is for term 1.
         assert self.commit <= self.log.last_index
 
+        # The state that belongs to a role exists exactly while the member has that role.
         is_leader = self.role is ElectionRole.LEADER
         is_campaigning = self.role in (ElectionRole.PRE_CANDIDATE, ElectionRole.CANDIDATE)
         assert is_leader == (self.leadership is not None)
@@ -444,6 +449,8 @@ class Raft:
             assert self.vote == self.id
         if self.leadership is not None:
             self.leadership.check(self.configuration)
+
+        # A candidate's vote for itself is delivered locally, never through the driver.
         assert all(node_id != self.id for node_id, _ in self._out.messages)
 
     def _emit(self, diagnostic: diagnostics.RaftDiagnostic) -> None:
@@ -469,10 +476,10 @@ class Raft:
             return
         if message.term > self.term:
             if self._ignores_term(message, sender):
-                return
+                return  # We don't trust this sender to raise our term.
             may_process = self._handle_higher_term(message, sender)
             if not may_process:
-                return
+                return  # The term is implausibly high, and we only approach it step by step.
         self._dispatch(message, sender)
 
     def _receive_forwarded(
@@ -801,19 +808,22 @@ class Raft:
     # Follower.
 
     def _receive_append(self, message: AppendRequest, sender: NodeId) -> None:
+        """Append the leader's entries, follow its commit index, and respond once that's durable."""
         if not self._accept_leader(sender):
-            return
+            return  # This term has another leader.
         last_time = self.log.last_time
         if any(is_leap(entry.time, last_time, LOG_TIME_LEAP) for entry in message.entries):
-            return  # Log time never goes back, so a bogus timestamp would stay with us for good.
+            return  # Log time never goes back, so a bogus timestamp would stay with us forever.
 
         response, truncated_at = handle_append(self.log, message, self.commit)
         if truncated_at is not None:
             self._emit(diagnostics.LogTruncated(truncated_at))
+        # Appending or truncating entries may have changed which configuration is the latest.
         self._adopt_configuration()
 
         commit_before = self.commit
         self.leader_commit = message.commit
+        # Committing can't be undone, so we only take the word of a node that may really lead.
         if not response.reject and self._may_lead(sender):
             # Local entries beyond the appended range may conflict with the leader's log, so don't
             # commit them.

@@ -178,12 +178,17 @@ def vote_response(
     """
     is_pre_vote = isinstance(request, PreVoteRequest)
     response_type = PreVoteResponse if is_pre_vote else VoteResponse
+
+    # A member has one vote per term. It can repeat that vote, in case the response was lost, but
+    # it doesn't cast one once the term has a leader.
     is_repeated = state.vote == sender
     is_undecided = not state.vote and leader is None
     is_nonbinding = is_pre_vote and request.term > state.term
     may_vote = is_repeated or is_undecided or is_nonbinding
     if may_vote and log.is_up_to_date(request.last_index, request.last_term):
         return response_type(request.term, granted=True, sync_time=sync_time)
+
+    # Our commit index lets a candidate discover that it has been removed from the group.
     return response_type(
         state.term, granted=False, commit=state.commit, commit_term=commit_term(log, state.commit)
     )

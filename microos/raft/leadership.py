@@ -45,15 +45,18 @@ class Leadership:
         self._settings = settings
         self._elected_at = now
         self._start_time = log.latest_time()
+        """The log time at the election, in microseconds, from which `log_time` counts on."""
         self.replication = LogReplication(
             id, log, configuration, term=term, settings=settings, emit=emit
         )
         self.heartbeat_deadline = now + settings.heartbeat_interval
         self.quorum_deadline = now + settings.election_timeout_max / 2
         self.transferee: NodeId | None = None
+        """The target of the leadership transfer in progress, if there is one."""
         self.pending_change = Index(0)
         """Further configuration changes are rejected until this index has been applied."""
         self.uncommitted_bytes = 0
+        """The size of this leader's own uncommitted entries, not counting its no-op."""
 
     # Appending to the Raft log.
 

@@ -65,7 +65,9 @@ class RaftLog:
         """
         self.mark = mark
         self.pending: SnapshotMark | None = None
+        """A snapshot from the leader that has yet to be stored and loaded."""
         self._pending_submitted = True
+        """False while there is a `pending` snapshot that `take_batch` hasn't returned."""
 
         # The position that precedes the first entry in memory.
         self._offset = Index(0)
@@ -79,6 +81,8 @@ class RaftLog:
             self._extend(entries)
         else:
             self._recover(list(entries), mark)
+
+        # Everything that was recovered is durable, so nothing is left to write.
         self.stable = self.last_index
         self.submitted = self.last_index
 
@@ -86,10 +90,12 @@ class RaftLog:
         """Fill the empty log with those of `entries` that are consistent with the snapshot."""
         self._configurations = [_LoggedConfiguration(mark.index, mark.configuration)]
         if not entries or entries[0].index == mark.index + 1:
+            # Nothing overlaps the snapshot, so nothing can conflict with it.
             self._start_after(mark)
             self._extend(entries)
             return
 
+        # Otherwise, the entries are consistent with the snapshot if they include its last entry.
         position = mark.index - entries[0].index
         assert position >= 0, "entries between the snapshot and the log are missing"
         contains_mark = position < len(entries) and entries[position].term == mark.term
@@ -101,7 +107,8 @@ class RaftLog:
         if entries[0].index > 1:
             # An append names the term of the entry that precedes it. We don't know that term for
             # the oldest entry, so it can only serve as the predecessor of the others.
-            self._start_after(entries.pop(0))
+            oldest = entries.pop(0)
+            self._start_after(oldest)
         self._extend(entries)
 
     # Queries.

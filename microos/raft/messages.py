@@ -259,7 +259,9 @@ def _check_append(message: AppendRequest) -> None:
         raise RemoteProtocolError(
             f"expected index and term to be both 0 or both nonzero, got {index}/{term}"
         )
+
     for entry in message.entries:
+        # `index` is what this entry must have, and `term` is that of its predecessor.
         index = Index(index + 1)
         # Terms never decrease along a log, and no entry is newer than the leader that sends it.
         is_term_possible = max(term, 1) <= entry.term <= message.term

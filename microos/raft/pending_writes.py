@@ -78,16 +78,24 @@ class PendingWrites:
         vote_changed = state.term != self.submitted.term or state.vote != self.submitted.vote
         if not entries and snapshot is None and not vote_changed:
             return None
+
+        # Since we have to write anyway, a new commit index is included too.
         hard_state = state if state != self.submitted else None
         snapshot_index = snapshot.index if snapshot is not None else Index(0)
         self.submitted = state
         self._number += 1
+
         # Each batch records the last log index and the current term. If an earlier batch is
         # invalidated by a truncation or a term change, a later batch can still mark the surviving
         # entries as durable (see the ABA race described in etcd-io/raft).
         self.batches.append(
             InflightBatch(
-                self._number, state.term, log.last_index, log.last_term, snapshot_index, now
+                number=self._number,
+                term=state.term,
+                last=log.last_index,
+                last_term=log.last_term,
+                snapshot=snapshot_index,
+                since=now,
             )
         )
         return PersistBatch(

@@ -146,13 +146,15 @@ class FollowerProgress:
             hint: The last index at which the logs may match.
         """
         if self.state is ProgressState.SNAPSHOT:
-            return False
+            return False  # It concerns an append from before the snapshot, which supersedes it.
+
         if self.state is ProgressState.REPLICATE:
             # The rejection is stale if the follower has since acknowledged that index.
             if rejected <= self.match:
                 return False
             self.start_backtracking()
             return True
+
         # While backtracking, only one append is in flight at a time, so a rejection of any other
         # index is stale.
         if rejected != self.next - 1:
@@ -163,6 +165,7 @@ class FollowerProgress:
             # node ID. Unless `match` is reset, replication to the follower would stall until the
             # next election.
             self.match = Index(0)
+
         # Go back by at least one entry, or as far as the hint allows, but keep `match < next`.
         retry_from = min(rejected, hint + 1)
         self._move_next(Index(max(retry_from, self.match + 1)))

@@ -79,8 +79,11 @@ class LogReplication:
         self._removed: tuple[NodeId, ...] = ()
         """Followers whose removal was already committed when `forget_removed` last ran."""
         self.progress: dict[NodeId, FollowerProgress] = {}
+        """What we know about each member's log, including the leader's own."""
         self.heartbeat_ms = 0
-        """The timestamp of the latest heartbeats."""
+        """When the latest heartbeats were sent, in milliseconds since the election."""
+
+        # No follower has responded to this leader yet, so only its own log counts so far.
         self.set_configuration(configuration, active=False)
         self.acknowledge_own()
 
@@ -173,6 +176,8 @@ class LogReplication:
         lacks_entries = progress.next <= self._log.last_index
         if not lacks_entries and not empty:
             return None
+
+        # An append names the entry that precedes it, so that the follower can check for a match.
         previous = Index(progress.next - 1)
         previous_term = self._log.term(previous)
         if previous_term is None:  # The entries that the follower needs have been compacted.
@@ -180,6 +185,7 @@ class LogReplication:
 
         entries: tuple[RaftEntry, ...] = ()
         if lacks_entries and not progress.window.full:
+            # Using at most half of the window leaves room for a second append in flight.
             entries = self._log.slice(
                 progress.next,
                 self._log.last_index,
@@ -187,7 +193,7 @@ class LogReplication:
                 count_max=self._settings.append_entries_max,
             )
         elif not empty:
-            return None
+            return None  # The window is full, so the entries have to wait for a response.
         elif progress.state is ProgressState.BACKTRACK:
             # Omit the commit index. Backtracking requires a response, and followers don't respond
             # to a request that only advances the commit index.
@@ -195,6 +201,7 @@ class LogReplication:
 
         last = Index(previous + len(entries))
         size = sum(map(entry_size, entries))
+        # Only the response to a later heartbeat can show that this append was lost.
         progress.backtracked_ms = self.heartbeat_ms
         progress.sent(last, len(entries), size, commit)
         return AppendRequest(self._term, previous, previous_term, commit, entries)
@@ -216,7 +223,7 @@ class LogReplication:
         """Process a follower's response, and return whether the commit index may advance."""
         progress = self.progress.get(node_id)
         if progress is None:
-            return False
+            return False  # The sender isn't one of our followers.
         progress.active = True
         if response.reject:
             self._rejected(node_id, progress, response)
@@ -237,13 +244,16 @@ class LogReplication:
             progress.window.free(response.index)
             progress.paused = False
         elif is_backtracking:
+            # We have found where the logs match, so appends can be pipelined from here on.
             progress.become_replicate()
         elif progress.match + 1 >= self._log.first_index:
             # We were sending a snapshot, and the log now holds all that the follower still lacks.
             progress.become_replicate()
 
+        # Send what the follower still lacks. A new commit index is worth an append without entries.
         lacks_commit = progress.can_bump_commit(commit)
-        if lacks_commit or progress.next <= self._log.last_index:
+        lacks_entries = progress.next <= self._log.last_index
+        if lacks_commit or lacks_entries:
             self.schedule(node_id, empty=lacks_commit)
         return True
 
@@ -306,7 +316,7 @@ class LogReplication:
         for node_id, progress in self.progress.items():
             catch_up = progress.catch_up
             if catch_up is None:
-                continue
+                continue  # We only retain entries for a follower that is new or got a snapshot.
             needed = progress.needed
             is_replaying = progress.state is ProgressState.REPLICATE
             if needed >= first:
@@ -316,9 +326,12 @@ class LogReplication:
                     progress.catch_up = None
                 continue
 
+            # The follower needs entries that would be discarded. We keep up to `catch_up_bytes`.
             if oldest_affordable is None:
                 oldest_affordable = self._log.first_within(last, self._settings.catch_up_bytes)
             is_over_budget = needed < oldest_affordable
+
+            # Report a follower that keeps losing ground, or that this compaction cuts off.
             lag = last + 1 - needed
             if is_replaying:
                 catch_up.record_lag(lag)

@@ -76,6 +76,9 @@ class SeedCensus:
     def update(self, survey: SeedSurvey) -> None:
         """Recompute `view`, `audience`, `acceptors` and `problem`."""
         entries = self._seeds.entries
+
+        # Find the nodes that we reach ourselves. A name that may stand for a second node nominates
+        # nobody, unless `bootstrap_expect` is set, which allows several nodes per name.
         doubtful: list[str] = []
         if not self._seeds.expected:
             doubtful = [entry for entry in entries if _is_doubtful(entry, survey)]
@@ -84,6 +87,8 @@ class SeedCensus:
             nominated[entry] = ()
         self.view = SeedView(self._seeds, tuple(nominated.values()))
 
+        # Add those that our peers reach. The node behind a doubtful name isn't nominated by us,
+        # but may nominate itself, in which case it needs our view too.
         reached = self._combine_views(survey.live)
         seed_nodes = set[NodeId]().union(*reached)
         audience = set(seed_nodes)
@@ -94,10 +99,14 @@ class SeedCensus:
         if self._seeds.expected:
             quorum, self.problem = self._quorum_by_expectation(len(seed_nodes), survey)
         else:
-            filled = sum(1 for nodes in reached if nodes)
             quorum, self.problem = self._quorum_by_entries(
-                len(seed_nodes), filled, nominated, doubtful, survey.live
+                node_count=len(seed_nodes),
+                filled=sum(1 for nodes in reached if nodes),
+                nominated=nominated,
+                doubtful=doubtful,
+                live=survey.live,
             )
+        # The acceptors take turns at proposing, and sorting gives every node the same order.
         by_address = sorted(seed_nodes, key=lambda node_id: survey.live[node_id])
         self.acceptors = AcceptorSet(tuple(by_address), quorum)
 
@@ -142,7 +151,9 @@ class SeedCensus:
         entry_count = len(self._seeds.entries)
         majority = entry_count // 2 + 1
         quorum = majority
-        # Exactly half can suffice if some entries are duplicates; see the module docstring.
+
+        # If several entries reach the same node, a majority may never exist. Exactly half then
+        # suffices if it includes the nodes listed by IP address, in which any two halves overlap.
         has_duplicates = filled > node_count
         is_tie = 2 * node_count == entry_count and has_duplicates
         if is_tie and self._has_literals(live):
@@ -152,8 +163,10 @@ class SeedCensus:
         if problem or filled < majority:
             # We can't rule out a second cluster, so ask for more nodes than there are.
             quorum = max(quorum, node_count + 1)
+
         if node_count < quorum and not problem:
-            problem = _shortfall(doubtful, is_filled=0 < filled == entry_count)
+            are_all_filled = entry_count > 0 and filled == entry_count
+            problem = _shortfall(doubtful, is_filled=are_all_filled)
         return quorum, problem
 
     def _has_literals(self, live: Mapping[NodeId, Address]) -> bool:

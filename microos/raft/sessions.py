@@ -232,13 +232,18 @@ class SessionTable:
     def admit(self, command: LogCommand) -> bytes | None:
         """Return None if the command should be applied, or else its cached result or rejection.
 
+        Either way, the cached results that the command acknowledges are discarded.
+
         Cost: O(newly acknowledged results).
         """
         session = SessionId(command.session)
         record = self._sessions.get(session)
         if record is None:
             return _expired(session)
+
+        # This comes first, because it may free the room that the command's own result needs.
         record.acknowledge(command)
+
         if not record.is_awaited(command.sequence):
             return rejected(
                 "UncertainError",
@@ -248,7 +253,7 @@ class SessionTable:
             )
         cached = record.results.get(command.sequence)
         if cached is not None:
-            return cached
+            return cached  # This is a retry of a command that has been applied.
         if len(record.results) >= limits.SESSION_WINDOW:
             # Use `UncertainError` rather than `OverloadedError`, because a duplicate of this
             # command may still be applied.
@@ -290,7 +295,11 @@ class SessionTable:
     def open(
         self, command: OpenSession, stamp: CommandStamp
     ) -> tuple[SystemResult, tuple[object, ...]]:
-        """Open a session, and end the sessions left behind by the node's earlier processes."""
+        """Open a session, and end the sessions left behind by the node's earlier processes.
+
+        Returns:
+            The result or rejection, and an event for each session that was ended or opened.
+        """
         is_ttl_valid = 0.0 < command.ttl <= limits.SESSION_TTL_MAX
         if not is_ttl_valid or not command.node_id or not command.boot:
             rejection = CommandRejected(
@@ -305,6 +314,7 @@ class SessionTable:
         ended = []
         for old_session in command.ended:
             old_info = self._infos.get(old_session)
+            # A node can only vouch for the exit of its own processes.
             if old_info is not None and old_info.node_id == command.node_id:
                 ended.append(self._end(old_session))
         if len(self._sessions) >= limits.SESSIONS_MAX:
@@ -315,6 +325,7 @@ class SessionTable:
             )
             return rejection, tuple(ended)
 
+        # No other command has this position in the log, so the ID is never reused.
         session = SessionId(pack_position(stamp.epoch, stamp.index))
         info = SessionInfo(
             command.ttl, command.node_id, command.boot, is_detached=command.is_detached

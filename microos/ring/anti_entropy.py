@@ -118,7 +118,9 @@ class AntiEntropy:
 
         # Filling.
         self._fills: dict[int, ReplicaFill] = {}
+        """The progress of each replica that is not in sync, by slot."""
         self._fill_at = inf
+        """When to compare those replicas with their sources next."""
         self._full_at = -inf
         """The time at which filling a replica last failed for lack of memory."""
         self._out_of_memory_slots: dict[int, None] = {}
@@ -139,6 +141,7 @@ class AntiEntropy:
         self._busy_slots: dict[int, None] = {}
         """Slots with a queued or running transfer."""
         self._running = 0
+        """The number of transfers that have started and not yet ended."""
         self._pacers: dict[ReplicaOwner, TransferPacer] = {}
         """The flow control for each owner, until no transfers are left."""
         self._rate_limit_until = now
@@ -155,6 +158,7 @@ class AntiEntropy:
         self._foreign: dict[int, float] = {}
         """The earliest time to drop each slot that this node stores but no longer owns."""
         self._drop_at = inf
+        """The earliest of those times."""
 
         # Purging tombstones.
         self._purging: dict[int, None] = {}
@@ -323,8 +327,10 @@ class AntiEntropy:
             return
         ring = self.replica.ring
         me = self.replica.me
-        # For a while, wait for every source that is up, even if fewer would do. This runs for
-        # every filling slot ten times per second, and usually ends in this loop.
+
+        # Find the sources that don't count yet. For a while, we wait for all that are up, even if
+        # fewer would do, because a write at consistency level `one` may be on just one of them.
+        # This inlines `_sources`, because it runs for every filling slot ten times per second.
         uncounted = []
         for owner in ring.current(slot):
             if owner == me or owner in fill.counted or owner in ring.decommissioned:
@@ -341,6 +347,7 @@ class AntiEntropy:
             return
         if has_enough_sources:
             self._drop_unconfirmed(slot, fill)
+
         del self._fills[slot]
         self._out_of_memory_slots.pop(slot, None)
         self.replica.mark_in_sync(slot)
@@ -373,11 +380,14 @@ class AntiEntropy:
         ring = self.replica.ring
         available = {owner for owner in ring.holdings if self._is_available_source(owner)}
         is_backing_off = now < self._full_at + OUT_OF_MEMORY_RETRY_DELAY
+
         # One request to each owner covers all the slots that it is a source for.
         digests_by_owner: dict[ReplicaOwner, dict[int, int]] = {}
         for slot, fill in self._fills.items():
-            if slot in self._busy_slots or (is_backing_off and slot in self._out_of_memory_slots):
-                continue
+            if slot in self._busy_slots:
+                continue  # A slot only has one transfer at a time.
+            if is_backing_off and slot in self._out_of_memory_slots:
+                continue  # There was no room for its entries a moment ago.
             for owner in ring.current(slot):
                 if owner in available and owner not in fill.merged:
                     digests = digests_by_owner.setdefault(owner, {})
@@ -617,23 +627,31 @@ class AntiEntropy:
                 self._purge(slot, pressure, now)
 
     def _purge(self, slot: int, pressure: float, now: float) -> None:
-        """Start purging a slot's old tombstones, if that is possible and it is this node's turn."""
+        """Start purging a slot's old tombstones, if that is possible and it is this node's turn.
+
+        Args:
+            pressure: The memory that tombstones use, as a multiple of their share.
+        """
         replica = self.replica
         owners = replica.ring.current(slot)
         # Every owner has to store the tombstones first, so don't try unless all of them can.
         if not self._is_settled_and_synced(slot) or not all(map(self.context.is_up, owners)):
             return
-        # Normally, only the slot's primary owner initiates a tombstone purge. The other owners take
-        # over at progressively higher levels of memory pressure.
+
+        # Normally, only the slot's first owner starts a purge. The second one joins in above a
+        # pressure of 2, and the third one above 3.
         rank = owners.index(replica.me)
         if rank > 0 and pressure <= rank + 1:
             return
 
+        # The higher the pressure, the younger the tombstones that we purge.
         age = self._settings.tombstone_window
         if pressure > 1.0:
             age = min(age, self._settings.drop_grace / pressure)
-        # A tombstone's age follows from the timestamp in its version.
-        cutoff_stamp = replica.stamps.peek(now) - (int(age * 1000.0) << COUNTER_BITS)
+
+        # Turn that age into a version, which begins with a time in milliseconds and a counter.
+        age_ms = int(age * 1000.0)
+        cutoff_stamp = replica.stamps.peek(now) - (age_ms << COUNTER_BITS)
         cutoff = version_bytes(max(0, cutoff_stamp), writer=0)
         tombstones = replica.store.old_tombstones(slot, before=cutoff)
         if tombstones:

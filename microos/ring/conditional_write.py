@@ -140,20 +140,24 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         self.deadline = self.wake_at = now + UPDATE_HOLD
 
     def _begin(self, now: float) -> None:
+        """Start the prepare phase with a new ballot, unless an update's read has done so for us."""
+        # Only the first attempt may reuse the read's ballot, so a retry must not find it again.
         read = self.earlier_read
         self.earlier_read = None
         if read is not None and self._can_reuse_ballot(read):
-            # The update's read has already run the prepare phase for us.
             self._ballot = read._ballot
             self._entries = read._entries
             self._decide()
             return
+
+        # Discard what an earlier attempt has left behind.
         self._entries.clear()
         self._accepting = None
         up = self._start_votes(self.context.ring.replica_sets[self.slot])
         if not self.votes.possible:
-            self._give_up(now)
+            self._give_up(now)  # Too few owners are up to form a quorum.
             return
+
         self._ballot = version_bytes(self.context.stamps.next(now), self.context.writer)
         # Prepare at a quorum only, and keep the other owners in reserve in case it is slow.
         self._spare = self.context.spare_owners(self.slot)

@@ -174,13 +174,16 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
                 return
 
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
+        """Build the coordinator's request, wrapped for forwarding if `owner` is another node."""
         coordinator = self._coordinator
         me = self.context.me
         assert coordinator is not None
         budget_ms = _budget_ms(self)
         if self.increment is not None:
             # Let the coordinator give up first, so that it can report that nothing was written.
-            budget_ms -= min(budget_ms // 4, int(self.context.hedge_delay * 1000.0))
+            margin_ms = min(budget_ms // 4, int(self.context.hedge_delay * 1000.0))
+            budget_ms -= margin_ms
+
         entry = None if self.entry is None else self._to_wire(self.entry)
         request = CoordinateRequest(
             boot=coordinator.boot,
@@ -390,8 +393,11 @@ def coordinator_response(result: object, revision: int, stamp: int) -> Coordinat
     if isinstance(result, CounterValue):
         return CoordinateResponse(ReplicaCode.OK, revision, stamp, counter=result.value)
     if isinstance(result, CoordinateResponse):
+        # The revision and the timestamp always describe the sender, even if it only forwards.
         return replace(result, revision=revision, stamp=stamp)
     if isinstance(result, MicroosError):
+        # The code is `OK` because the request was served, and the error is the caller's result.
+        # Only a version conflict has a version to report, so 0 stands for none.
         conflicting_version = result.facts.get("version", 0)
         assert isinstance(conflicting_version, int)
         return CoordinateResponse(

@@ -215,9 +215,11 @@ class StoreCore:
         self.replica = Replica(me, EntryStore(settings.memory), self.stamps)
         self.anti_entropy = AntiEntropy(self, settings, now)
         self._watchers = ChangeStreamTable()
+        # This is a live collection, from which the store learns whose changes to record.
         self.replica.store.watched = self._watchers.names
 
-        # The fast path. A data path reads from its node's replicas, but writes like a non-owner.
+        # The fast path. A data path (a core in an application thread) has no replicas of its own.
+        # It reads from its node's replicas, but writes like a non-owner, so it needs two routes.
         self._routes = SlotRouteCache(self, me)
         self._read_routes = self._routes
         if node_replica is not None:
@@ -244,6 +246,7 @@ class StoreCore:
 
         # Requests in flight.
         self._token = 0
+        """The token of the latest request. The driver returns it with the response."""
         self._outstanding: dict[
             int,
             tuple[RingOperation, ReplicaOwner, int]
@@ -312,6 +315,7 @@ class StoreCore:
         """
         number = self._take_number(now)
         if version is None:
+            # A new write gets its version later, once the owners' clocks have been read.
             entry = _build_entry(NO_VERSION, value, ttl_ms, flags)
             is_on_fast_path = self.writes.begin(
                 number, slot, name, entry, consistency_one=consistency_one, deadline=deadline
@@ -319,10 +323,12 @@ class StoreCore:
             if is_on_fast_path:
                 return number
         else:
+            # A retry takes the slow path, because the fast path always chooses a new version.
             entry = _build_entry(version.to_bytes(VERSION_SIZE, "big"), value, ttl_ms, flags)
             # The version may come from another node, and owners reject a version that is ahead of
             # its sender's clock.
             self.stamps.observe(stamp_of(entry), now)
+
         self.start(PutOperation(self, number, slot, name, deadline, consistency_one, entry=entry))
         return number
 
@@ -380,6 +386,7 @@ class StoreCore:
         """Start a conditional write or delete, and return its operation number.
 
         Args:
+            value: The encoded value, or None to delete the key.
             condition: The version that the key must have, or 0 if it must be absent.
             keeps_expiry: Whether to preserve the key's current expiry.
             is_update: Whether this write completes an update started with `begin_update`.
@@ -388,6 +395,7 @@ class StoreCore:
         flags |= CONDITIONAL
         if keeps_expiry:
             flags |= KEEPS_EXPIRY
+        # The coordinator fills in the version, which is the ballot of its Paxos round.
         entry = _build_entry(NO_VERSION, value, ttl_ms, flags)
         return self._send_to_coordinator(
             slot, name, deadline, now, entry=entry, condition=condition, is_update=is_update
@@ -441,7 +449,11 @@ class StoreCore:
         condition: Version = _ABSENT,
         is_update: bool,
     ) -> int:
-        """Have the key's coordinator write `entry` or, if there is none, read the key."""
+        """Have the key's coordinator write `entry` or, if that is None, read the key.
+
+        Returns:
+            The number of the operation.
+        """
         number = self._take_number(now)
         operation = CoordinateOperation(
             self,
@@ -510,15 +522,18 @@ class StoreCore:
                 one.
         """
         is_read = entry is None
+        # The read that starts an update will reserve the front of the queue for its origin.
         updater = origin if is_update and is_read else None
         operation = ConditionalWrite(
             self, number, slot, name, deadline, entry=entry, condition=condition, updater=updater
         )
+
+        # A node completes its update with a write, or abandons it by sending any read.
         front = self._queues.front(slot, name)
         may_end_update = is_update or is_read
         if may_end_update and front is not None and front.is_held_for(origin):
-            # The origin is completing or abandoning its update, so this operation runs next.
-            # Finishing the read that holds the reservation starts it.
+            # This operation jumps the queue. Finishing the read that holds the reservation
+            # removes that read from the front, which starts the next operation: ours.
             operation.earlier_read = front
             self._operations[number] = operation
             self._queues.insert_next(operation)
@@ -586,7 +601,7 @@ class StoreCore:
     ) -> CoordinateResponse | None:
         """Coordinate or forward another node's request. Return None if the response is deferred."""
         self.stamps.observe(request.stamp, now)
-        if request.boot != self.me.boot:
+        if request.boot != self.me.boot:  # It was meant for another process of this node.
             return CoordinateResponse(ReplicaCode.WRONG_BOOT, self.ring.revision, self.stamp())
         if isinstance(request, ForwardToCoordinator):
             return self._forward(request, now, handle)
@@ -599,6 +614,7 @@ class StoreCore:
         if outcome is not None:
             return self._response_for(outcome)
 
+        # The request is new. When its operation finishes, `_deliver` responds through `handle`.
         number = self._next_number()
         self._deduplicator.begin(request, number)
         if len(self._handles) >= limits.KV_COORDINATED_MAX:
@@ -611,13 +627,16 @@ class StoreCore:
         return None
 
     def _execute(self, number: int, request: CoordinateRequest, sender: NodeId, now: float) -> None:
+        """Start operation `number` for another node's increment, conditional write or read."""
         deadline = now + request.budget_ms / 1000.0
         if request.increment is not None:
             self._increments.add(
                 number, request.slot, request.name, request.increment, deadline, is_local=False
             )
             return
-        # The sender may only be a forwarder, whereas the ID names the node that is updating.
+
+        # An update's reservation belongs to the node that made the request, which the ID names.
+        # The sender may merely have forwarded it.
         origin = sender
         if request.id is not None:
             origin, _, _ = request.id
@@ -635,9 +654,15 @@ class StoreCore:
     def _forward(
         self, forward: ForwardToCoordinator, now: float, handle: int
     ) -> CoordinateResponse | None:
-        """Forward a request to a coordinator that its sender can't reach."""
+        """Forward a request to a coordinator that its sender can't reach.
+
+        Returns:
+            A rejection if this node is too busy, or else None, because the coordinator's response
+            is passed back later through `handle`.
+        """
         if len(self._handles) >= limits.KV_COORDINATED_MAX:
             return CoordinateResponse(ReplicaCode.REJECTED, self.ring.revision, self.stamp())
+
         request = forward.request
         number = self._next_number()
         self._handles[number] = handle
@@ -794,13 +819,18 @@ class StoreCore:
     def _on_request_finished(
         self, token: int, response: AnyRingResponse | None, sent: bool, now: float
     ) -> None:
-        """Pass a response, or None for a failure, to whoever sent the request."""
+        """Pass a response, or None for a failure, to whoever sent the request.
+
+        Args:
+            sent: Whether the owner may have executed the request.
+        """
         outstanding = self._outstanding.pop(token, None)
         if outstanding is None:
             return
         requester, owner, generation = outstanding
+
         count = self.outstanding_counts.pop(owner.node_id)
-        if count > 1:
+        if count > 1:  # A node without outstanding requests is left out rather than set to 0.
             self.outstanding_counts[owner.node_id] = count - 1
 
         # A response counts as lost if its timestamp is absurd, or if it or its request was delayed
@@ -818,6 +848,7 @@ class StoreCore:
                     response = self._transit.received(response, owner.node_id, now)
 
         if not isinstance(requester, RingOperation):
+            # The fast path and anti-entropy have no phases, and expect every outcome.
             requester.on_response(owner, response, now)
             return
         if requester.number not in self._operations or requester.generation != generation:

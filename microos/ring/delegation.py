@@ -213,12 +213,14 @@ class DelegatingStoreCore(StoreCore):
         now: float,
         flags: int = 0,
     ) -> int:
+        """Like `StoreCore.put`, but leave the write, and its version, to one of the owners."""
         if version is not None:
             raise RejectedError(
                 "a client that joined with a join token cannot use the version argument, because "
                 "only members assign versions; use if_version for a write that is safe to retry"
             )
-        work = DelegatedPut(name, value, ttl_ms, is_evictable=bool(flags))
+        is_evictable = flags != 0  # `EVICTABLE` is the only flag that a caller may pass.
+        work = DelegatedPut(name, value, ttl_ms, is_evictable=is_evictable)
         return self._delegate(slot, work, consistency_one, deadline, now)
 
     def get(

@@ -138,17 +138,20 @@ class RingState(msgspec.Struct, frozen=True):
         for slot, pair in enumerate(zip(self.current, self.next, strict=True)):
             slots_by_sets.setdefault(pair, []).append(slot)
 
+        # Index the ownership both ways: by slot, and in `holdings`, by owner.
         replica_sets: list[ReplicaSets] = [()] * SLOTS
         all_owners: list[ReplicaSet] = [()] * SLOTS
         holdings: dict[ReplicaOwner, list[int]] = {}
-        for pair, slots in slots_by_sets.items():
-            sets = _active_sets(*pair)
+        for (current, next), slots in slots_by_sets.items():
+            sets = _active_sets(current, next)
             owners = distinct_owners(sets)
             for slot in slots:
                 replica_sets[slot] = sets
                 all_owners[slot] = owners
             for owner in owners:
                 holdings.setdefault(owner, []).extend(slots)
+
+        # Where nothing has changed, use the previous ring's object instead of an equal copy.
         if before is not None:
             for slot, old_sets in enumerate(before.replica_sets):
                 if old_sets == replica_sets[slot]:
@@ -173,13 +176,16 @@ class RingState(msgspec.Struct, frozen=True):
         node_ids = [member.node_id for member in self.members]
         assert node_ids == sorted(set(node_ids))
         assert len(self.current) == len(self.next) == len(self.positions) == SLOTS
-        assert bool(self.number) == bool(self.members)
+        has_formed = self.number > 0
+        assert has_formed == bool(self.members)
 
         # Every slot has settled on, or is migrating to, the latest epoch's placement.
         for slot, target in enumerate(_place_replicas(self.members, PlacementCache())):
             assert target == (self.next[slot] or self.current[slot])
-            assert self.next[slot] != self.current[slot] or not target
-            assert bool(target) == (self.positions[slot] > 0)
+            if has_formed:
+                assert self.next[slot] != self.current[slot]  # No slot migrates to where it is.
+            # The first epoch changes every slot, and so gives each one a position.
+            assert has_formed == (self.positions[slot] > 0)
             assert self.resets[slot] <= self.positions[slot] <= self.revision
 
         # Only an operator can decommission a current member.
@@ -355,9 +361,9 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
         return _stale("a proposed member has been decommissioned")
     for member in command.members:
         if member.node_id not in state.newest:
-            continue
-        incarnation, boot = state.newest[member.node_id]
-        if member.boot != boot and member.incarnation < incarnation:
+            continue  # The ring knows of no other boot of this node.
+        newest_incarnation, newest_boot = state.newest[member.node_id]
+        if member.boot != newest_boot and member.incarnation < newest_incarnation:
             return _stale(f"a newer incarnation of node {member.node_id} has been registered")
     return None
 
@@ -371,6 +377,7 @@ def _validate_members(command: ProposeRingEpoch) -> RingCommandRejected | None:
             "count",
             f"a ring must have 1 to {limits.RING_MEMBERS_MAX} members, got {len(members)}",
         )
+
     node_ids = [member.node_id for member in members]
     if node_ids != sorted(set(node_ids)):
         return _bad_request("members sorted by node ID, without duplicates")
@@ -379,9 +386,11 @@ def _validate_members(command: ProposeRingEpoch) -> RingCommandRejected | None:
             f"members with a node ID, a boot ID, a weight of 1 to {limits.RING_WEIGHT_MAX} "
             f"and a zone of at most {limits.LABEL_LENGTH} bytes, whose region matches or is empty"
         )
+
     proposed_owners = {member.owner for member in members}
     if not proposed_owners.isdisjoint(command.decommissioned):
         return _bad_request("decommissioned owners that are not also members")
+
     # Every node computes the placement itself, so the proposer must use the same algorithm.
     if command.digest != digest(members, REPLICAS):
         return _bad_request("the placement digest that this version of microos computes")
@@ -419,6 +428,7 @@ def _propose(
     next = list(state.next)
     changed: set[int] = set()
     for slot, target in enumerate(_place_replicas(command.members, cache)):
+        # A migrating slot is headed for its next replica set, and a settled one has none.
         previous_target = next[slot] or current[slot]
         if target == previous_target:
             continue
@@ -428,11 +438,13 @@ def _propose(
         elif target == current[slot]:
             next[slot] = ()  # The migration is called off.
         else:
-            next[slot] = target
+            next[slot] = target  # This starts a migration, or redirects the one in progress.
 
     decommissioned = {**state.decommissioned, **_decommissioned_by(state, command)}
     proposed = msgspec.structs.replace(state, number=command.number, members=command.members)
-    after = _with_replica_sets(proposed, revision, current, next, changed, decommissioned)
+    after = _with_replica_sets(
+        proposed, revision, current, next, changed=changed, decommissioned=decommissioned
+    )
 
     diagnostics: list[RingDiagnostic] = [
         RingEpochProposed(
@@ -535,7 +547,8 @@ def _complete(
         reset: The slots that start over without their former owners.
     """
     if not slots:
-        return RingTransition(state, _result(state))
+        return RingTransition(state, _result(state))  # Nothing changes, not even the revision.
+
     current = list(state.current)
     next = list(state.next)
     resets = list(state.resets)
@@ -544,15 +557,19 @@ def _complete(
         next[slot] = ()
         if slot in reset:
             resets[slot] = revision
-    after = _with_replica_sets(state, revision, current, next, set(slots), state.decommissioned)
+    after = _with_replica_sets(
+        state, revision, current, next, changed=set(slots), decommissioned=state.decommissioned
+    )
     after = msgspec.structs.replace(after, resets=tuple(resets))
 
     diagnostics: list[RingDiagnostic] = [
         SlotsSettled(revision, count=len(slots), joint=len(after.joint()))
     ]
-    lost = tuple(slot for slot in slots if slot in lossy)
-    if lost:
-        diagnostics.append(ReplicasLost(revision, lost, _lost_owners(state, lost, reset)))
+    lossy_slots = tuple(slot for slot in slots if slot in lossy)
+    if lossy_slots:
+        # Only the state from before the command still lists the former owners.
+        lost_owners = _lost_owners(state, lossy_slots, reset)
+        diagnostics.append(ReplicasLost(revision, lossy_slots, lost_owners))
     return RingTransition(after, _result(after, len(slots)), tuple(diagnostics))
 
 
@@ -618,9 +635,12 @@ def _with_replica_sets(
     decommissioned: Mapping[ReplicaOwner, DecommissionReason],
 ) -> RingState:
     """Return the state with new replica sets, pruning records of former owners and members."""
+    # A slot's position is the revision at which it last changed.
     positions = tuple(
         revision if slot in changed else position for slot, position in enumerate(state.positions)
     )
+
+    # A dead owner only has to be remembered while some replica set still lists it.
     owners = _owners(current, next)
     still_decommissioned = {
         owner: decommissioned[owner] for owner in owners if owner in decommissioned
@@ -701,7 +721,9 @@ def encode_state(state: RingState) -> bytes:
     newest = tuple(
         (node_id, incarnation, boot) for node_id, (incarnation, boot) in state.newest.items()
     )
+    # Most rings have never had a slot reset, and needn't carry a table of zeros.
     resets = _POSITIONS.pack(*state.resets) if any(state.resets) else b""
+
     snapshot = _RingSnapshot(
         revision=state.revision,
         number=state.number,
@@ -744,9 +766,12 @@ def decode_state(data: bytes) -> RingState:
         current = _unpack_replica_sets(snapshot.current, snapshot.owners)
         next = _unpack_replica_sets(snapshot.next, snapshot.owners)
         positions = _POSITIONS.unpack(snapshot.positions)
+        # The table of resets is omitted if no slot has ever been reset.
         resets = _POSITIONS.unpack(snapshot.resets) if snapshot.resets else _NO_POSITIONS
     except (IndexError, LayoutError) as error:
+        # A table has the wrong length, or refers to an owner that isn't listed.
         raise RemoteProtocolError(f"cannot decode the ring state: {error}") from error
+
     return RingState(
         revision=snapshot.revision,
         number=snapshot.number,

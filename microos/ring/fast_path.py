@@ -265,10 +265,13 @@ class FastPathBatcher(Generic[W]):
         batches = self.unsent
         self.unsent = {}
         context = self._context
-        late_at = self._context.now + self.response_timeout
+
+        late_at = context.now + self.response_timeout
         if self._batches and late_at < self._batches[-1].late_at:
             # Keep the deque sorted by deadline even though the response timeout varies.
             late_at = self._batches[-1].late_at
+
+        # The owners were chosen on the ring of this revision, which may no longer be the latest.
         revision = self._revision
         stamp = context.stamps.peek(context.now)
         for owner, unsent in batches.items():
@@ -276,7 +279,7 @@ class FastPathBatcher(Generic[W]):
             pages = (unsent,) if fits else self._pages(unsent)
             for page in pages:
                 batch = InFlightBatch(
-                    self, page.numbers, page.clocks, revision, context.now, late_at
+                    self, page.numbers, page.clocks, revision, sent=context.now, late_at=late_at
                 )
                 self._track(batch)
                 request = self._request(owner, revision, stamp, tuple(page.items), page.full_reads)
@@ -388,14 +391,14 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         context = self._context
         route = self._routes.for_slot(slot)
         if route is None:
-            return False
+            return False  # The slot is migrating, or has no owners yet.
         if deadline < context.now + self.response_timeout:
             return False  # Only the slow path has a timer for the deadline.
         is_owner = route.is_owner
         if is_owner and slot not in self._local.synced:
-            return False
+            return False  # The route counts on our replica's vote, but it is still being filled.
 
-        if is_owner and (consistency_one or not route.needed):
+        if is_owner and (consistency_one or route.needed == 0):
             # The local replica is all that this read needs.
             entry = self._local.peek(slot, name, context.replica.ring.revision, context.now)
             if isinstance(entry, Abstention):
@@ -406,7 +409,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         needed = 1 if consistency_one else route.needed
         others = route.readable(needed)
         if needed > len(others):
-            return False
+            return False  # Too few owners are up.
         self._waiting[number] = FastPathRead(
             slot, name, deadline, consistency_one, is_owner, needed
         )
@@ -465,8 +468,11 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
     def _count_votes(
         self, numbers: list[int], response: MultiReadResponse, revision: int, now: float
     ) -> None:
-        """Compare each head in a response with the other replicas' votes in the same read."""
-        positions = self._context.replica.ring.positions
+        """Add one owner's votes to the reads in `numbers`, and complete those that have them all.
+
+        A vote is an entry's *head*: its version and flags, which are equal on replicas that agree.
+        """
+        slot_revisions = self._context.replica.ring.positions  # When each slot last changed.
         now_ms = int(now * 1000.0)
         heads = response.heads
         entries = response.entries
@@ -477,16 +483,18 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
 
             head = heads[index]  # Empty if the owner's replica can't vote.
             disagrees = read.head is not None and head != read.head
-            has_slot_changed = positions[read.slot] > revision
+            has_slot_changed = slot_revisions[read.slot] > revision
             if not head or disagrees or has_slot_changed:
                 self._give_up(number, read)
                 continue
+
             read.pending -= 1
             read.head = head
+            # The reads that asked for the full entry come first in the batch.
             if index < len(entries):
                 received = entries[index]
                 read.entry = None if received is None else from_wire(received, now_ms)
-            if read.pending:
+            if read.pending > 0:
                 continue
 
             # The other owners agree, so it remains to check that we have the entry they mean. We
@@ -566,7 +574,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         context = self._context
         route = self._routes.for_slot(slot)
         if route is None:
-            return False
+            return False  # The slot is migrating, or has no owners yet.
         if deadline < context.now + self.response_timeout:
             return False  # Only the slow path has a timer for the deadline.
         if route.is_owner and slot not in context.replica.synced:
@@ -574,7 +582,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         needed = _acks_needed(route, consistency_one)
         pending = len(route.others)
         if needed > pending:
-            return False
+            return False  # Too few owners are up.
 
         since = int(context.now * 1000.0)
         write = FastPathWrite(
@@ -586,7 +594,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             first_owners, write.spare = route.split(needed, context.outstanding_counts)
             self._ask_for_clocks(number, first_owners)
         else:
-            self._write(number, write, route)
+            self._write(number, write, route)  # Our own replica, and so our own clock, suffices.
         return True
 
     def _ask_for_clocks(self, number: int, owners: ReplicaSet) -> None:
@@ -611,6 +619,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
     def clock_received(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
+        """Count one owner's clock for these writes, and send those that have read enough clocks."""
         # The core has already advanced our clock to the owner's, so all that is left is to count
         # the response. It doesn't count if the owner uses a different ring revision or one of its
         # replicas is out of sync, because its clock may then lag behind acknowledged writes.
@@ -619,24 +628,25 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             and response.code == ReplicaCode.OK
             and response.revision == revision
         )
+
         waiting = self._waiting
-        positions = self._context.replica.ring.positions
+        slot_revisions = self._context.replica.ring.positions  # When each slot last changed.
         for number in numbers:
             write = waiting.get(number)
             if write is None or write.has_version:
-                continue
+                continue  # It has left the fast path, or got its clocks from other owners.
             write.pending -= 1
             if is_valid:
                 write.needed -= 1
 
-            if not write.needed:
+            if write.needed == 0:
                 route = self._routes.for_slot(write.slot)
-                if route is None or positions[write.slot] > revision:
+                if route is None or slot_revisions[write.slot] > revision:
                     self._give_up(number, write)  # These were the clocks of former owners.
                 else:
                     self._write(number, write, route)
             elif write.pending < write.needed:
-                self._give_up(number, write)
+                self._give_up(number, write)  # Too few owners are left to complete the quorum.
             elif write.spare and not is_valid:
                 self._ask_spare_owners(number, write)
 
@@ -647,12 +657,15 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         if needed > len(route.others):
             self._give_up(number, write)  # An owner went down while we were reading the clocks.
             return
+
+        # Our clock has passed those that we have read, so this exceeds every acknowledged version.
         version = version_bytes(context.stamps.next(context.now), context.writer)
         entry = version + write.entry[VERSION_SIZE:]
         if route.is_owner:
             rejection = context.replica.write_entry(
                 write.slot, write.name, entry, context.now, honors_promise=False
             )
+            # A newer version is no obstacle, because it merely supersedes this write.
             if rejection is not None and rejection.code != ReplicaCode.NEWER_VERSION:
                 # Nobody has seen this version, so the slow path is free to choose another one.
                 self._give_up(number, write)
@@ -673,8 +686,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             batch.numbers.append(number)
             batch.items.append(item)
             batch.size += size
-        if not needed:
-            self._done(number, write)
+        if needed == 0:
+            self._done(number, write)  # The local replica suffices, so we don't wait for the rest.
 
     def _done(self, number: int, write: FastPathWrite) -> None:
         del self._waiting[number]
@@ -709,22 +722,27 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         if isinstance(response, MultiWriteResponse) and len(response.codes) == len(numbers):
             codes = response.codes
             owner_revision = response.revision
+
         for index, number in enumerate(numbers):
             write = waiting.get(number)
             if write is None:
-                continue
+                continue  # It has finished, been cancelled or moved to the slow path.
             write.pending -= 1
-            # An owner that hasn't seen the slot's reset yet will discard what it has stored.
+
+            # An owner that hasn't seen the slot's reset yet will discard what it has stored, so
+            # its response counts no more than a failed request does.
             if codes and owner_revision >= ring.resets[write.slot]:
+                # Any flag other than `NEWER_VERSION` is a problem for the slow path to handle.
                 is_rejected = codes[index] & ~ReplicaCode.NEWER_VERSION
                 has_slot_changed = ring.positions[write.slot] > revision
                 if is_rejected or has_slot_changed:
                     self._give_up(number, write)
                     continue
                 write.needed -= 1
-                if not write.needed:
+                if write.needed == 0:
                     self._done(number, write)
                     continue
+
             if write.pending < write.needed:
                 self._give_up(number, write)  # Too few owners are left to complete the quorum.
 

@@ -81,18 +81,21 @@ class GetOperation(RingOperation, eq=False):
         """Return the smallest sufficient set of owners to query first, with this node last."""
         me = self.context.me
         others = [owner for owner in up if owner != me]
-        # Rotate the starting replica to balance the read load, beginning after the replica that the
-        # fast path tried first (see `fast_path.py`).
+
+        # Rank the live owners. Rotating them by the operation's number balances the read load.
         start = (self.number + 1) % max(1, len(others))
         order = others[start:] + others[:start]
         if me in up:
             order.insert(0, me)  # The local replica costs no request.
+
+        # Take as many as the read needs. A migrating slot needs a quorum of both replica sets.
         if self.consistency_one:
             return order[:1]
         if len(replica_sets) == 1:
             first = order[: quorum_size(len(replica_sets[0]))]
         else:
             first = _joint_quorum(order, replica_sets)
+
         if first[0] == me:
             # The local replica responds synchronously, so send the remote requests first.
             del first[0]

@@ -73,21 +73,24 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         for index, (slot, name) in enumerate(self.names):
             route = self.routes.for_slot(slot)
             if route is None or (route.is_owner and slot not in synced):
-                continue
+                continue  # The slot isn't settled, or our own replica can't vote yet.
+            # This is the number of other owners whose response the key needs.
             needed = 1 if self.consistency_one else route.needed
             others = route.readable(needed)
 
             if route.is_owner:
                 # We have the entry, so at most one other owner has to confirm its version.
-                if self.consistency_one or not needed:
+                if self.consistency_one or needed == 0:
                     entry = store.use(slot, name, now_ms)
                     self._results[index] = None if entry is None else to_wire(entry, now_ms)
                 elif needed == 1 and others:
-                    self._assignments[self._choose(others)].head_only.append(index)
+                    witness = self._choose(others)
+                    self._assignments[witness].head_only.append(index)
                 continue
 
             # One owner sends the entry and, if a quorum takes two, another one confirms it.
             if needed == 1:
+                # There will be no second response, so pretend that a matching one has arrived.
                 self._heads[index] = ANY_VERSION
             if needed <= min(len(others), 2):
                 source = self._choose(others)
@@ -99,7 +102,10 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     def _choose(
         self, owners: tuple[ReplicaOwner, ...], exclude: ReplicaOwner | None = None
     ) -> ReplicaOwner:
-        """Pick an owner other than `exclude`, preferring one that is already being queried."""
+        """Pick an owner other than `exclude`, and give it an assignment unless it has one.
+
+        Owners that are already being queried are preferred, because that saves requests.
+        """
         assignments = self._assignments
         for owner in owners:
             if owner in assignments and owner is not exclude:
@@ -129,22 +135,27 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         """Record the results for the keys whose replicas agree.
 
         Args:
-            received: The version and flags that one owner reported for each key. An item is empty
-                if the owner's replica can't count toward a quorum.
+            indexes: The positions in `names` of the keys that one owner was asked about.
+            received: The *head* (version and flags) that it reported for each of them. An item is
+                empty if the owner's replica can't count toward a quorum.
         """
+        # The loop runs for every key, so the attributes are only looked up once.
         names = self.names
         heads = self._heads
         entries = self._entries
         results = self._results
-        positions = self.context.ring.positions
+        slot_revisions = self.context.ring.positions  # When each slot last changed.
         revision = self.revision
         store = self.replica.store
         synced = self.replica.synced
+
         for index, head in zip(indexes, received, strict=True):
             slot, name = names[index]
-            if not head or positions[slot] > revision:
+            if not head or slot_revisions[slot] > revision:
                 continue  # The owner has abstained, or the slot has changed since we asked.
-            # Find the entry that this owner's head has to confirm.
+
+            # Find the entry that this owner's head has to confirm: our own if we have a replica,
+            # and otherwise the one that came with this response or with the other owner's.
             if slot in synced:
                 entry = store.use(slot, name, now_ms)
             elif index not in heads:  # This is the first of two responses.
@@ -154,6 +165,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
                 entry = entries[index]
             else:  # The replicas disagree, or the entry didn't fit in the response.
                 continue
+
             if head == head_of(entry):
                 results[index] = None if entry is None else to_wire(entry, now_ms)
 

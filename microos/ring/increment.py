@@ -81,7 +81,14 @@ class IncrementWrite(ConditionalWrite, eq=False, kw_only=True):
         super()._decide()
 
     def _add_to(self, before: bytes | None) -> bytes:
-        """Return the entry that replaces `before`, which is None if the key has no value."""
+        """Return the entry that replaces `before`, and record the counter's new value in `_total`.
+
+        Args:
+            before: The key's entry, or None if it has no value, which counts as 0.
+
+        Raises:
+            RejectedError: If the value isn't an integer, or the sum is out of range.
+        """
         increment = self.increment
         try:
             old_total = _decode_integer(value_of(before)) if before else 0
@@ -98,11 +105,12 @@ class IncrementWrite(ConditionalWrite, eq=False, kw_only=True):
         flags = CONDITIONAL
         if increment.is_evictable:
             flags |= EVICTABLE
+        # Without an expiry to keep, the increment's own TTL applies.
         if increment.keeps_expiry and before and expiry_of(before):
             flags |= KEEPS_EXPIRY
-        return self._from_wire(
-            pack_entry(NO_VERSION, expiry=increment.ttl_ms, flags=flags, value=encode(self._total))
-        )
+        value = encode(self._total)
+        entry = pack_entry(NO_VERSION, expiry=increment.ttl_ms, flags=flags, value=value)
+        return self._from_wire(entry)  # This turns the TTL into an expiry on our clock.
 
     def _result_of(self, version: bytes) -> object:
         return CounterValue(self._total)
@@ -175,6 +183,7 @@ class IncrementCombiner:
         is_local: bool,
     ) -> None:
         """Start an increment, or queue it behind the sum in flight."""
+        # Only increments that agree in all of these respects can be added up.
         is_negative = increment.amount < 0
         group = IncrementGroup(
             slot,
@@ -185,7 +194,9 @@ class IncrementCombiner:
             increment.keeps_expiry,
             increment.is_evictable,
         )
-        pending = self.pending[number] = PendingIncrement(number, group, increment.amount, deadline)
+        pending = PendingIncrement(number, group, increment.amount, deadline)
+        self.pending[number] = pending
+
         queue = self._queues.get(group)
         # A waiting increment has no timer, so it may only wait for a sum that ends in time.
         if queue is not None and self._deadline_of(queue.sum_number) <= deadline:

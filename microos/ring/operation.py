@@ -178,9 +178,12 @@ class RingOperation(msgspec.Struct, eq=False):
         if now >= self.deadline:
             self._on_deadline(now)
             return
+
+        # This wake-up is used up. The steps below ask for another one if they need it.
         self.wake_at = self.deadline
-        if self.awaited_revision:
-            return
+        if self.awaited_revision != 0:
+            return  # We are waiting for a newer ring, on which the operation will start over.
+
         to_retry = self._to_retry
         self._to_retry = {}
         # Any step below may finish the operation or start a new phase, after which the remaining
@@ -308,6 +311,7 @@ class RingOperation(msgspec.Struct, eq=False):
                 reason="replicas",
             )
 
+        # Sort the missing owners by what is wrong with them.
         owners = ring.all_owners[self.slot]
         decommissioned = []
         dead = []
@@ -319,6 +323,8 @@ class RingOperation(msgspec.Struct, eq=False):
         unanswered = self._outstanding | self._to_retry
         silent = [owner for owner in unanswered if owner not in dead + decommissioned]
 
+        # Advise on the worst problem that an operator can fix. The ring replaces decommissioned
+        # owners by itself.
         if dead:
             advice = "restart the dead nodes, or remove them with `microos ring force-remove NODE`"
         elif silent:

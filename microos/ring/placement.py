@@ -126,10 +126,12 @@ def placement_table(
     """
     ordered = sorted(members, key=lambda member: member.node_id)
     replicas = min(replicas, len(ordered))
-    if not replicas:
-        return ((),) * SLOTS
+    if replicas == 0:
+        return ((),) * SLOTS  # Without members, no slot has an owner.
+
+    # Reuse the last table if it was computed from the same arguments. They don't include the boot
+    # IDs, so a member's restart costs nothing.
     cache = cache or PlacementCache()
-    # Boot IDs don't affect the table, so a member's restart leaves these arguments unchanged.
     placed_by = [
         (member.node_id, member.weight, member.host, member.zone, member.region)
         for member in ordered
@@ -138,6 +140,7 @@ def placement_table(
     last_arguments, last_table = cache.last
     if last_arguments == arguments:
         return last_table
+
     table = _TableBuilder(ordered, replicas).build(cache.scores_for(ordered))
     cache.last = arguments, table
     return table
@@ -241,12 +244,15 @@ def replica_quotas(
     quota: dict[TopologyPath, Fraction] = {(): Fraction(SLOTS * replicas)}
     per_slot_max: dict[TopologyPath, int] = {(): replicas}
     for level in range(1, NODE_LEVEL + 1):
+        # Add up the members' weights for each region, zone, host or node, and group the siblings.
         weights_by_parent: dict[TopologyPath, dict[TopologyPath, int]] = {}
         for member in members:
             path = _path(member)[:level]
-            weights = weights_by_parent.setdefault(path[:-1], {})
+            parent = path[:-1]
+            weights = weights_by_parent.setdefault(parent, {})
             weights[path] = weights.get(path, 0) + member.weight
 
+        # Divide each parent's quota, which the previous level has computed, among its children.
         for parent, weights in weights_by_parent.items():
             # A parent spreads each slot's replicas evenly over its children, which limits the
             # share of even the heaviest child. A node never has two replicas of one slot.

@@ -123,14 +123,20 @@ class RingPlanner:
 
     def __init__(self, settings: RingSettings) -> None:
         self._settings = settings
+
+        # What the planner has been told.
         self._state = RingState()
         self._views: dict[NodeId, RingMemberView] = {}
         self._score = 0
+        """The leader's own health score. The higher it is, the less we trust its failure detection.
+        """
         self._missing: dict[NodeId, float] = {}
         """The time since which each member or owner has been absent from the member table."""
         self._owners: dict[ReplicaOwner, None] = {}
         """Every current or next owner of any slot."""
         self._reports: dict[ReplicaOwner, InSyncReport] = {}
+
+        # The next epoch, and the limit on removals.
         self._plan: _EpochPlan | None = None
         """What to propose when the batch window closes."""
         self._plan_since = -inf
@@ -145,10 +151,13 @@ class RingPlanner:
         """The dead members that the last proposed epoch left out of the ring."""
         self._removed: deque[tuple[float, str]] = deque()
         """The time and failure domain of each member that was recently removed as dead."""
+
+        # Timers and effects.
         self._settle_at = -inf
         """The earliest time to check again for slots whose migration has completed."""
         self._retry_at = -inf
         self._in_flight = False
+        """Whether a command has been issued, and its `RingCommandFinished` is still to come."""
         self._deadline = inf
         self._command: RingCommand | None = None
         self._diagnostics: list[PlannerDiagnostic] = []
@@ -265,6 +274,7 @@ class RingPlanner:
 
         # All dead members count against the limit, even those that aren't due for replacement yet,
         # because the members behind a partition aren't all declared dead at the same moment.
+        # Losing a single zone or host is exempt, however many members it had.
         due = self._due(dead, now)
         exceeds_limit = len(dead) + len(self._removed) > limit
         if due and exceeds_limit and not self._is_one_domain(dead):
@@ -273,15 +283,22 @@ class RingPlanner:
 
         plan = self._plan_epoch(due, now)
         if plan is None:
-            self._plan = None
+            self._plan = None  # Any change that we were about to propose has been reverted.
             return None
+
+        # Wait a little for further changes, so that they can share the epoch.
         propose_at = self._debounce(plan, now)
         if now < propose_at:
             self._wake_by(propose_at)
             return None
+
+        # `_on_state` counts these members against the limit once the epoch is committed.
         self._removing = tuple(due)
         return ProposeRingEpoch(
-            state.number + 1, plan.members, plan.decommissioned, digest(plan.members, REPLICAS)
+            number=state.number + 1,
+            members=plan.members,
+            decommissioned=plan.decommissioned,
+            digest=digest(plan.members, REPLICAS),
         )
 
     def _plan_epoch(self, due: list[NodeId], now: float) -> _EpochPlan | None:
@@ -381,19 +398,23 @@ class RingPlanner:
     def _members(self, due: list[NodeId], now: float) -> tuple[RingMember, ...]:
         """Return the next epoch's members, sorted by node ID and excluding those in `due`."""
         members = self._remaining_members(due)
+
         # Each node that is alive is considered afresh, because it may have restarted, withdrawn or
         # changed its weight. The others stay as they are, inside or outside the ring.
         on_probation: list[RingMember] = []
         for view in self._views.values():
             if view.state != "alive" or self._is_outdated(view):
                 continue
-            member = view.as_member()
+
+            # Take the node out of the ring. It only goes back in if it passes the checks below.
             previous = members.pop(view.node_id, None)
+            member = view.as_member()
             is_new = True
             if previous is not None and previous.boot == view.boot:
                 is_new = False
                 # Refuting a suspicion raises the incarnation, which must not cause a new epoch.
                 member = msgspec.structs.replace(member, incarnation=previous.incarnation)
+
             if not self._is_eligible(view, member) or len(members) >= limits.RING_MEMBERS_MAX:
                 continue
             if is_new and self._is_on_probation(view, now):

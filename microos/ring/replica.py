@@ -269,6 +269,10 @@ class Replica:
         return self._respond(code, now, entry)
 
     def _read_many(self, request: MultiReadRequest, now: float) -> MultiReadResponse:
+        """Vote in a batch of reads, and send the full entries for the first few keys.
+
+        A vote is an entry's *head* (its version and flags), or is empty if the replica abstains.
+        """
         ring = self.ring
         revision = request.revision
         stamp = self.stamps.peek(now)
@@ -279,7 +283,7 @@ class Replica:
 
         store = self.store
         synced = self.synced
-        positions = ring.positions
+        slot_revisions = ring.positions  # When each slot last changed.
         now_ms = int(now * 1000.0)
         heads: list[bytes] = []
         entries: list[bytes | None] = []
@@ -287,11 +291,13 @@ class Replica:
         page_size = 0
         for slot, name in request.names:
             entry = store.use(slot, name, now_ms)
-            if positions[slot] <= revision and slot in synced:
+            if slot_revisions[slot] <= revision and slot in synced:
                 heads.append(head_of(entry))
             else:
-                heads.append(b"")  # This replica can't vote.
-            if not entries_wanted:
+                heads.append(b"")  # The reader's ring is outdated, or we are not in sync.
+
+            # Add entries until the reader has all that it asked for, or the page is full.
+            if entries_wanted == 0:
                 continue
             if entry is not None:
                 page_size += len(entry)
@@ -317,6 +323,7 @@ class Replica:
         return ScanKeysResponse(code, ring.revision, stamp, tuple(names), partial)
 
     def _write_many(self, request: MultiWriteRequest, now: float) -> MultiWriteResponse:
+        """Store a batch of unconditional writes, and respond with a code for each and our clock."""
         ring = self.ring
         revision = request.revision
         codes = bytearray()
@@ -325,7 +332,9 @@ class Replica:
                 # The writer may be passing on a value from before the reset.
                 codes.append(ReplicaCode.NEWER_SLOT)
                 continue
-            code = ReplicaCode.NEWER_SLOT if ring.positions[slot] > revision else ReplicaCode.OK
+            # After any other change, we store the entry but tell the writer to use the new ring.
+            has_slot_changed = ring.positions[slot] > revision
+            code = ReplicaCode.NEWER_SLOT if has_slot_changed else ReplicaCode.OK
             rejection = self.write_entry(slot, name, entry, now, honors_promise=False)
             if rejection is not None:
                 code |= rejection.code
@@ -334,7 +343,8 @@ class Replica:
         # The response's own code says whether the sender may choose versions by our clock. We don't
         # know for which slots it will do so, so all of our replicas must be in sync.
         clock_code = ReplicaCode.BEHIND if revision > ring.revision else ReplicaCode.OK
-        if len(self.synced) < self._current_count:
+        has_unsynced_replicas = len(self.synced) < self._current_count
+        if has_unsynced_replicas:
             clock_code |= ReplicaCode.UNSYNCED
         return MultiWriteResponse(clock_code, ring.revision, self.stamps.peek(now), bytes(codes))
 
@@ -386,8 +396,12 @@ class Replica:
             if version_of(stored) == version_of(entry):
                 return None  # We have stored this write before.
             return WriteRejection(ReplicaCode.NEWER_VERSION, newer_header=stored[:HEADER_SIZE])
+
+        # The key may be absent because it was deleted after this write, and its tombstone purged.
         if stored is None and not is_pulled and self.is_too_old(slot, entry):
             return WriteRejection(ReplicaCode.TOO_OLD)
+
+        # A conditional entry's version is its ballot, and we have promised to reject older ones.
         if honors_promise and is_conditional(entry):
             promised = self._promised(slot, name)
             if promised > version_of(entry):
@@ -409,12 +423,14 @@ class Replica:
     # Conditional writes.
 
     def _prepare(self, request: PaxosPrepare, now: float) -> ReplicaResponse:
+        """Promise to reject older ballots, and respond with the key's entry (Paxos phase 1)."""
         slot = request.slot
         name = request.name
         ballot = request.ballot
         code = self._ring_status(slot, request.revision)
-        if code:
-            return self._respond(code, now)
+        if code != ReplicaCode.OK:
+            return self._respond(code, now)  # We may not agree on who owns the slot.
+
         now_ms = int(now * 1000.0)
         entry = self.store.get(slot, name, now_ms)
         # The ballot becomes the new entry's version, so it must also exceed the stored version or,
@@ -423,6 +439,8 @@ class Replica:
         highest = max(self._promised(slot, name), version)
         if ballot <= highest:
             return self._respond(ReplicaCode.REJECTED, now, promised=highest)
+
+        # A replica that is not in sync promises too, but warns that its entry can't be trusted.
         self._promise(slot, name, ballot)
         code = ReplicaCode.OK if slot in self.synced else ReplicaCode.UNSYNCED
         if entry is not None:
@@ -430,11 +448,13 @@ class Replica:
         return self._respond(code, now, entry)
 
     def _accept(self, request: PaxosAccept, now: float) -> ReplicaResponse:
+        """Store a proposed entry unless a newer ballot has superseded it (Paxos phase 2)."""
         slot = request.slot
         name = request.name
         code = self._ring_status(slot, request.revision)
-        if code:
-            return self._respond(code, now)
+        if code != ReplicaCode.OK:
+            return self._respond(code, now)  # We may not agree on who owns the slot.
+
         ballot = version_of(request.entry)
         promised = self._promised(slot, name)
         if promised > ballot:
@@ -444,15 +464,18 @@ class Replica:
         if stored is not None and is_conditional(stored) and version_of(stored) > ballot:
             return self._respond(ReplicaCode.REJECTED, now, promised=version_of(stored))
 
+        # The promise has just been checked, so `write_entry` needn't do so again.
         rejection = self.write_entry(slot, name, request.entry, now, honors_promise=False)
         if rejection is not None and rejection.code == ReplicaCode.FULL:
             return self._respond(ReplicaCode.FULL, now)
         if rejection is not None and rejection.code == ReplicaCode.TOO_OLD:
+            # The watermark stands in for a purged tombstone, which the next ballot has to exceed.
             return self._respond(ReplicaCode.REJECTED, now, promised=self.store.gc_watermark(slot))
-        # Accept the proposal even if a newer unconditional write is already stored. The
-        # unconditional write is ordered later and simply supersedes the proposal.
+
+        # The only other rejection is for a newer unconditional write. That one is ordered later
+        # and simply supersedes the proposal, which therefore still counts as accepted.
         if promised == ballot:
-            self._promises.pop((slot, name), None)
+            self._promises.pop((slot, name), None)  # The stored version now keeps older ones out.
         return self._respond(ReplicaCode.OK, now)
 
     def _promised(self, slot: int, name: bytes) -> bytes:
@@ -490,18 +513,23 @@ class Replica:
         )
 
     def _list(self, request: ListSlotRequest, now: float) -> ListSlotResponse:
+        """Respond with the next page of a slot's names and versions, unless the digests match."""
         slot = request.slot
         store = self.store
         code = self._ring_status(slot, request.revision)
         revision = self.ring.revision
         stamp = self.stamps.peek(now)
-        if code:
-            return ListSlotResponse(code, revision, stamp)
+        if code != ReplicaCode.OK:
+            return ListSlotResponse(code, revision, stamp)  # We may not agree on who owns the slot.
+
+        # A replica that is not in sync still lists its keys, because it may have the only copy of
+        # some. The code tells the requester that an absent key proves nothing.
         if slot not in self.synced:
             code = ReplicaCode.UNSYNCED
         gc_watermark = store.gc_watermark(slot)
         if store.digest(slot) == request.digest:
             return ListSlotResponse(code, revision, stamp, equal=True, gc_watermark=gc_watermark)
+
         names = store.names(slot, request.after, limits.KV_PAGE_NAMES)
         now_ms = int(now * 1000.0)
         listed = tuple((name, version_of(store.get(slot, name, now_ms))) for name in names)

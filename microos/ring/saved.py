@@ -130,9 +130,10 @@ class ReplicaMerge:
         else:
             shift_ms = int((self._now - saved.now - downtime) * 1000.0)
 
+        # Replicas with equal digests are identical, so only the first of them has to be merged.
         for replica in saved.slots:
             if saved.owner not in self.ring.current(replica.slot):
-                continue
+                continue  # Only a slot's current owners count as sources.
             digests = self._digests[replica.slot]
             is_duplicate = replica.digest in digests
             digests.append(replica.digest)  # A duplicate needs no merging, but counts as a source.

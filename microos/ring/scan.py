@@ -83,9 +83,12 @@ class ScanOperation(RingOperation, eq=False):
     def _has_quorums(self) -> bool:
         """Return whether a quorum of every slot's owners has responded.
 
-        This takes about 2 µs per slot if any owner is missing or out of sync.
+        If not, `slot` is set to the first slot without a quorum, for the error message. This takes
+        about 2 µs per slot if any owner is missing or out of sync.
         """
         ring = self.context.ring
+
+        # For each owner that has responded, find the slots in which it is not in sync.
         unsynced_slots: dict[ReplicaOwner, set[int]] = {}
         for owner, response in self._responses.items():
             if response.code & ReplicaCode.BEHIND:
@@ -94,6 +97,7 @@ class ScanOperation(RingOperation, eq=False):
             else:
                 unsynced_slots[owner] = set(slots_in(response.partial))
 
+        # Usually, all owners have responded and are in sync, so there is no need to count.
         have_all_responded = len(self._responses) == len(ring.holdings)
         if have_all_responded and not any(unsynced_slots.values()):
             return True
@@ -104,7 +108,7 @@ class ScanOperation(RingOperation, eq=False):
                 if owner in unsynced_slots:
                     votes.add(owner, synced=slot not in unsynced_slots[owner])
             if not votes.done:
-                self.slot = slot  # Record the slot for the error message.
+                self.slot = slot
                 return False
         return True
 

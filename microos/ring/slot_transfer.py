@@ -121,8 +121,9 @@ class TransferPacer:
     def finish(self, transfer: SlotTransfer, response: AnyRingResponse | None, now: float) -> None:
         """Free a request's share of the window. A failure also fails the waiting requests."""
         sent_at, expected_size = self._sent.pop(transfer)
-        was_in_flight = self._in_flight
+        bytes_in_flight_before = self._in_flight
         self._in_flight -= expected_size
+
         if response is None:
             # The waiting requests are for the same owner, and would probably fail too.
             # Detach them first, because ending a transfer may start another one that submits here.
@@ -132,6 +133,8 @@ class TransferPacer:
                 waiting_transfer.handle(None, now)
             return
 
+        # Learn how large the next responses will be. An estimate rises immediately but only falls
+        # gradually, because expecting too little would overfill the window.
         size = 0
         if isinstance(response, FetchKeysResponse) and response.entries:
             size = sum(len(name) + len(entry) for name, entry in response.entries)
@@ -139,8 +142,10 @@ class TransferPacer:
         elif isinstance(response, ListSlotResponse):
             size = sum(len(name) + len(version) for name, version in response.names)
             self._listing_size = max(size, DECAY * self._listing_size)
+
+        # Adapt the window to this round trip, and use whatever room it has now.
         self._window.measure(sent_at, now)
-        self._window.acknowledge(size, was_in_flight)
+        self._window.acknowledge(size, bytes_in_flight_before)
         self._send_next()
 
     def _send_next(self) -> None:
@@ -297,17 +302,19 @@ class SlotPull(SlotTransfer):
     ) -> None:
         """Store a page of fetched entries, and cross their names off the list to fetch."""
         replica = self.anti_entropy.replica
+
         # Unless the slot is migrating, honor Paxos promises so that anti-entropy can't replicate an
         # uncommitted entry to a quorum. During a migration, the current replica set determines
         # whether the entry is committed.
         is_settled = len(replica.ring.replica_sets[self.slot]) == 1
         honors_promise = is_settled and self.slot in replica.synced
+
         # An in-sync source has seen every delete whose tombstone was purged before this transfer
         # began, so its entries can't resurrect a value, however old they are.
         is_trusted = listing.code == ReplicaCode.OK and self._is_watermark_unchanged()
         is_fill = self.anti_entropy.is_filling(self.slot)
 
-        stored = 0
+        stored_count = 0
         for name, entry in response.entries:
             if not is_trusted and self._may_be_deleted(name, entry, now):
                 continue
@@ -321,14 +328,16 @@ class SlotPull(SlotTransfer):
                 is_fill=is_fill,
             )
             if rejection is None:
-                stored += 1
+                stored_count += 1
             elif rejection.code == ReplicaCode.REJECTED:
                 # A promise is in the way, and only a newer ballot can decide about the entry.
                 self.anti_entropy.context.resolve(self.slot, name)
             elif rejection.code == ReplicaCode.FULL and not is_evictable(entry):
+                # A replica is complete without an evictable value, which may vanish at any time.
                 self._is_out_of_memory = True
+
         if is_fill:
-            self.anti_entropy.filled(self.slot, stored, self._is_out_of_memory, now)
+            self.anti_entropy.filled(self.slot, stored_count, self._is_out_of_memory, now)
         self._cross_off(response)
 
     def _cross_off(self, response: FetchKeysResponse) -> None:
@@ -406,11 +415,12 @@ class SlotHandover(SlotTransfer):
         self._failed = False
 
     def handle(self, response: AnyRingResponse | None, now: float) -> None:
+        """Take in a page of the owner's listing. After the last one, write what the owner lacks."""
         # Only an owner that is in sync and agrees about the ring can tell us what is safe to drop.
         if not isinstance(response, ListSlotResponse) or response.code != ReplicaCode.OK:
             self.anti_entropy.transfer_ended(self, now)
             return
-        if response.equal:
+        if response.equal:  # The digests match, so the owner already has everything.
             self.anti_entropy.drop_slot(self.slot)
             self.anti_entropy.transfer_ended(self, now)
             return
@@ -422,6 +432,7 @@ class SlotHandover(SlotTransfer):
             if store.get(self.slot, name, now_ms) is not None:
                 self._owner_versions[name] = version
         self._gc_watermark = response.gc_watermark
+
         if self._may_continue(response):
             self._list_names_after(response)
         else:

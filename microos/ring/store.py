@@ -79,9 +79,13 @@ class EntryStore:
         """The part of `size` that is accounted to tombstones."""
         self.tombstones: dict[int, int] = {}
         """The number of tombstones in each slot, omitting slots without any."""
+
+        # The contents, by slot.
         self._gc_watermarks: dict[int, bytes] = {}
         self._slots: dict[int, dict[bytes, bytes]] = {}
         self._digests: dict[int, int] = {}
+
+        # Indexes across all slots, for expiry, scans and eviction.
         self._expiries: DeadlineQueue[tuple[int, bytes]] = DeadlineQueue()
         self._names: Any = SortedList()
         """The names of all live values, excluding tombstones."""
@@ -91,7 +95,9 @@ class EntryStore:
         """The evictable values that `peek` has returned, and that are yet to be marked as used."""
         self.evicted = 0
         """The number of values evicted since startup."""
+
         self.watched: Container[bytes] = ()
+        """The names of the keys that some node is watching. `StoreCore` sets this."""
         self.changed: dict[bytes, None] = {}
         """The watched keys whose entries have changed. `StoreCore` drains this after reading it."""
 
@@ -225,8 +231,11 @@ class EntryStore:
             return False
         if name in self.watched:
             self.changed[name] = None
+
+        # Most writes overwrite a value that can neither expire nor be evicted with another such
+        # value, which affects neither the indexes nor the timers. XORing the old entry's hash into
+        # the digest for a second time removes it.
         if stored is not None and _is_plain(stored) and _is_plain(entry):
-            # This is the most common write, and it affects neither the indexes nor the timers.
             entries[name] = entry
             self._digests[slot] ^= _entry_hash(name, stored) ^ _entry_hash(name, entry)
             if len(entry) != len(stored):
@@ -252,10 +261,11 @@ class EntryStore:
                 self._names.remove(name)
         elif not had_value:
             self._names.add(name)
+
         if is_evictable(entry):
             self._evictable[name] = slot
         expiry_ms = expiry_of(entry)
-        if expiry_ms:
+        if expiry_ms != 0:  # An entry without a TTL needs no timer.
             self._expiries.add((slot, name), expiry_ms / 1000.0)
         return True
 
@@ -272,6 +282,8 @@ class EntryStore:
                 digest ^= _entry_hash(name, entry)
                 cost = cost_of(name, entry)
                 self.size += cost
+
+                # A tombstone is only counted, whereas a value also goes into the indexes.
                 flags = entry[FLAGS_OFFSET]
                 if flags & TOMBSTONE:
                     self.tombstone_size += cost
@@ -280,8 +292,10 @@ class EntryStore:
                 names.append(name)
                 if flags & EVICTABLE:
                     self._evictable[name] = slot
-                if expiry_ms := expiry_of(entry):
+                expiry_ms = expiry_of(entry)
+                if expiry_ms != 0:  # An entry without a TTL needs no timer.
                     self._expiries.add((slot, name), expiry_ms / 1000.0)
+
             self._digests[slot] = digest
             if entries:
                 self._slots[slot] = entries
@@ -396,11 +410,13 @@ class EntryStore:
                 if expiry_of(entry):
                     expiring += 1
                 digests[slot] = digests.get(slot, 0) ^ _entry_hash(name, entry)
+
         assert size == self.size
         assert tombstone_size == self.tombstone_size
         assert tombstones == self.tombstones
         assert sorted(names) == list(self._names)
         assert evictable == dict(self._evictable)
+        # A slot that has been emptied may keep a digest of 0, so the keys needn't be equal.
         assert all(digests.get(slot, 0) == digest for slot, digest in self._digests.items())
         assert digests.keys() <= self._digests.keys()
         assert expiring == len(self._expiries)

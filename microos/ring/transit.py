@@ -96,22 +96,31 @@ class TransitClock:
         Args:
             timeout_ms: How long the sender of a request waits for the response.
         """
-        if not message.sent:
-            return message
+        if message.sent == 0:
+            return message  # The send time wasn't recorded, so there is nothing to measure.
 
         # The first estimate compares the version clocks. All times are in milliseconds.
         our_clock = self._stamps.peek(now) >> COUNTER_BITS
         sender_clock = message.stamp >> COUNTER_BITS
         clock_lag = our_clock - sender_clock
-        # The second one compares the two uptimes with their offset for an undelayed message.
+
+        # The second one compares the two uptimes. Their offset exceeds its baseline by the delay.
         offset = self._uptime_ms(now) - message.sent
-        baseline, first_contact = self._peers.pop(sender, (offset, our_clock))
+        peer = self._peers.get(sender)
+        if peer is None:  # With nothing to compare it to, a first message counts as undelayed.
+            baseline = offset
+            first_contact = our_clock
+        else:
+            baseline, first_contact = peer
+
+        # Either estimate may be too high, so we only believe the smaller one.
         delay = 0
         if clock_lag > 0 and offset > baseline:
             delay = min(clock_lag, offset - baseline)
-        # Whatever we don't attribute to the delay becomes the new baseline. Inserting the sender
-        # again also marks it as recently used.
+
+        # Whatever we don't attribute to the delay becomes the sender's new baseline.
         self._peers[sender] = offset - delay, first_contact
+        self._peers.move_to_end(sender)
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)
 
@@ -121,10 +130,11 @@ class TransitClock:
         is_delay_unknown = clock_lag - delay > LATE_MS or predates_contact
         if is_delay_unknown and (clock_lag > timeout_ms or _ttls(message)):
             return None
+
         if delay < 2:  # A 1 ms delay may just be a rounding error.
             return message
         if delay > timeout_ms:
-            return None
+            return None  # The sender has stopped waiting, so the request must not take effect.
         if _is_write_that_expired(message, delay):
             return None
         return _deduct(message, delay)

@@ -87,16 +87,20 @@ class ChangeStreamTable:
             self._open(node_id, request.stream, now)
         stream = self._streams.get(node_id)
         if stream is None or stream.number != request.stream:
-            return ReplicaCode.REJECTED
+            return ReplicaCode.REJECTED  # The stream has expired, or a newer one has replaced it.
+
         # Removals come first, because they may make room for the additions.
         self._remove(stream, request.remove)
         stream.updates += 1
 
+        # The additions are all or nothing. A near cache has a lower limit, so that it leaves room
+        # for other nodes' watches.
         limit = limits.KV_WATCHERS_MAX
         if request.has_near_cache:
             limit = limits.KV_NEAR_CACHE_WATCHERS_MAX
         if request.add and self._count + len(request.add) > limit:
             return ReplicaCode.FULL
+
         for slot, name in request.add:
             if name not in stream.slots:
                 self._count += 1

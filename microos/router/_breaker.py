@@ -104,9 +104,12 @@ class Circuit:
         """The time at which the circuit last left the closed state."""
         self._openings = 0
         """How often the circuit has opened since it last closed. Each time doubles the cooldown."""
+
+        # The outcomes since the last state change.
         self._consecutive = 0.0
         """The total weight of the failures since the last success."""
         self._successes = 0
+        """The number of trial calls that have succeeded while the circuit is half-open."""
         self._half_ends = 0.0
         """The time at which the current half of the sliding window ends."""
         self._current = WindowHalf()

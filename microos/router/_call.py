@@ -119,17 +119,21 @@ class CallDispatcher:
         self._scheduler = calls.scheduler
         self._access = shared.access
         self._random = shared.random
-        self._attempt_middleware = filter_middleware("attempt", middleware)
-        self._chain = compose(filter_middleware("call", middleware), self._innermost)
-        self.has_middleware = bool(
-            filter_middleware("call", middleware) or self._attempt_middleware
-        )
         self._executor = executor
+
+        # The call middleware is composed once. The attempt middleware wraps a particular attempt,
+        # so `_through_middleware` composes it each time.
+        call_middleware = filter_middleware("call", middleware)
+        self._chain = compose(call_middleware, self._innermost)
+        self._attempt_middleware = filter_middleware("attempt", middleware)
+        self.has_middleware = bool(call_middleware or self._attempt_middleware)
+
         self._hedgeable: dict[OutcomeWaiter, HedgeableRequest] = {}
         """In-flight requests that are eligible for hedging, oldest first."""
         self._hedges: dict[OutcomeWaiter, HedgedRequest] = {}
         """The hedging state of the requests that have become overdue."""
         self._is_check_scheduled = False
+        """Whether the timer is set that looks for overdue requests. All requests share it."""
 
     async def call(
         self,
@@ -151,18 +155,20 @@ class CallDispatcher:
             # refreshes the advice that the error will give.
             endpoint = await self._scheduler.in_node(run_inline(partial(shared.look_up, name)))
 
+        # Describe the call, in the form in which middleware sees it too.
         span = shared.recorder.span("call", name, durations=shared.durations)
         service = endpoint.service.name
         token = self._access.token_for(service)
-        # Flag admin commands so that they don't inherit the permissions of this node's service.
         flags = contract.flags
         if actor.get() is not None:
+            # This is an admin command, which must not inherit the permissions of our service.
             flags |= command_flags()
         call = OutgoingCall(contract, service, name, arguments, deadline, span, key, token, flags)
         if only is not None or streams is not None:
             call._only = only
             call._streams = streams
 
+        # From here on, the call counts in the statistics, and its span must end whatever happens.
         endpoint.calls += 1
         endpoint.in_progress += 1
         try:
@@ -172,6 +178,7 @@ class CallDispatcher:
                 binding = self._access.authority.bind(token, deadline - now)
                 call._bound_token = await self._scheduler.in_node(binding)
                 now = self._scheduler.now()
+
             if self.has_middleware:
                 with span.as_current():
                     result = await self._run_middleware(call)
@@ -185,12 +192,13 @@ class CallDispatcher:
         except BaseException as error:
             if call._routed is not None:
                 call._routed.close()  # A signal handler may have raised outside `_attempt`'s `try`.
-            if outcome_of(error) == FAILED:
+            if outcome_of(error) == FAILED:  # As opposed to cancelled or deliberately rejected.
                 endpoint.errors += 1
             span.end(error)
             raise
         finally:
             endpoint.in_progress -= 1
+
         span.end()
         endpoint.successes += 1
         return result
@@ -307,7 +315,10 @@ class CallDispatcher:
         assert call.instance is not None
         retry_state.failed(call.instance.node, error)
         if lacks_endpoint(error) and endpoint.is_missing:
+            # Every instance has rejected the endpoint, so report which ones they do serve.
             raise retry_state.final_error(endpoint.missing_endpoint_error())
+
+        # Leave the decision to the policy. The candidates and the budget are shared by all threads.
         now = self._scheduler.now()
         with shared_state.lock:
             selected = endpoint.selected(call._only)
@@ -342,18 +353,22 @@ class CallDispatcher:
             attempt.close()  # The middleware may never have proceeded to `_attempt`.
 
     async def _attempt(self, encoded: EncodedCall, attempt: RoutedAttempt) -> Any:
-        """Send the request, and report its outcome to the balancer, circuit breaker and span."""
+        """Send the request, and return the decoded result or raise the attempt's error.
+
+        Either way, the outcome is reported to the balancer, the circuit breaker and the span.
+        """
         call = encoded.call
         number = call.attempt  # A hedge would increment `call.attempt` while we wait.
         call._started += 1  # `_record_failure` takes this back if no handler has started.
         try:
             if call._streams is not None:
+                # `_stream` closes the attempt, because a stream's duration says nothing about load.
                 response = await self._stream(encoded, attempt)
                 now = self._scheduler.now()
             else:
                 waiter: OutcomeWaiter = self._scheduler.waiter()
                 cancel = encoded.post(self._calls, attempt, waiter.settle)
-                if call._contract.idempotent:
+                if call._contract.idempotent:  # Only then may a second instance run the call too.
                     request = HedgeableRequest(encoded, attempt, cancel)
                     response = await self._wait_hedged(request, waiter)
                 else:
@@ -362,6 +377,7 @@ class CallDispatcher:
                 with shared_state.lock:
                     attempt.record_response(response.load, now)
         except BaseException as error:
+            # A transport error is replaced with one that names the endpoint and the node.
             to_raise = _record_failure(call, number, attempt, error, self._scheduler.now())
             if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
                 # Rebuilding the application's exception class runs its code, so it needs the
@@ -372,16 +388,18 @@ class CallDispatcher:
                 raise
             raise to_raise from error
 
+        # The call has succeeded. Tell its span what became of this attempt.
         instance = attempt.instance
         if call.instance is not instance:  # A hedge responded first.
             call._span.record_attempt(number, instance.name, now - attempt.since, CANCELLED)
         elif number == 1:  # The only attempt needs no record apart from the call's span.
             call._span.node = instance.name
-        else:
+        else:  # A retry has succeeded, which an empty error stands for.
             call._span.record_attempt(number, instance.name, now - attempt.since, "")
+
         if response.metadata:
             call.reply_metadata = Metadata(response.metadata)
-        if self.has_middleware:
+        if self.has_middleware:  # We may then be outside the application's thread.
             return await self._executor(partial(call._contract.decode, response.body))
         return call._contract.decode(response.body)
 
@@ -487,9 +505,12 @@ def _can_fail_over(encoded: EncodedCall) -> bool:
 def _record_failure(
     call: OutgoingCall, number: int, attempt: RoutedAttempt, error: BaseException, now: float
 ) -> BaseException:
-    """Record and close a failed attempt, and return the error to raise."""
+    """Record and close the call's failed attempt `number`, and return the error to raise."""
     if never_started(error):
-        call._started -= 1
+        call._started -= 1  # `_attempt` had assumed that a handler would start.
+
+    # Tell the balancer and the circuit breaker. An error that isn't ours is normally a
+    # cancellation, which is an ordinary way to end a stream and so isn't recorded for one.
     streams = call._streams
     with shared_state.lock:
         if isinstance(error, MicroosError):
@@ -503,6 +524,7 @@ def _record_failure(
             # A caller with its own, shorter timeout would otherwise hide an instance that hangs.
             attempt.measure(error, now)
         attempt.close()
+
     # Without a load report, the error comes from the transport rather than from the handler.
     if isinstance(error, UncertainError) and load_of(error) is None:
         error = _no_response_error(call, call.deadline - attempt.since, error)

@@ -39,11 +39,19 @@ class EncodedCall(msgspec.Struct, eq=False):
     def post(
         self, calls: CallDriver, attempt: RoutedAttempt, done: Callable[[Outcome], None]
     ) -> Callable[[], None]:
-        """Send one request without streams, and return a function that cancels it."""
+        """Send one request without streams, and return a function that cancels it.
+
+        Args:
+            done: Receives the response or the error, possibly before this method returns.
+        """
         call = self.call
         span = call._span
-        # Test for trace headers here, to spare most calls the cost of the property.
+
+        # `_sent_metadata` adds third-party trace headers, and `_token_for` chooses the token that
+        # suits the instance. Most calls have neither, so we spare them those function calls.
         metadata = call._sent_metadata if span.trace.propagated else call.metadata
+        token = call._token_for(attempt.node_id) if call._token else ""
+
         return calls.post(
             attempt.node_id,
             call.endpoint,
@@ -54,7 +62,7 @@ class EncodedCall(msgspec.Struct, eq=False):
             metadata=metadata or None,
             flags=call._flags,
             span=span.encode_context(call.attempt),
-            token=call._token and call._token_for(attempt.node_id),
-            gather=True,
+            token=token,
+            gather=True,  # Under load, share a write with this loop iteration's other calls.
             fail_if_peer_dead=False,  # The callee may only be busy (see `FailIfPeerDead`).
         )

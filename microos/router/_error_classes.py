@@ -132,16 +132,18 @@ def _rebuild(
     kind: type[MicroosError], base: MicroosError, fields: dict[str, bytes]
 ) -> MicroosError:
     """Return a copy of `base` with the class `kind` and the attributes that `_encode` produced."""
+    # Bypass `__init__`, whose signature is unknown, and `__setattr__`, because the class may be a
+    # frozen dataclass.
     error = kind.__new__(kind)
-    # Bypass `__setattr__`, because the class may be a frozen dataclass.
     vars(error).update(vars(base))
     object.__setattr__(error, "args", base.args)
+
     # Filter the names again, so that a peer can't overwrite methods or special attributes.
     for name in filter(_is_field, fields):
         try:
             value = _decode(kind, name, fields[name])
             if name == "facts":
-                error.facts.update(value)
+                error.facts.update(value)  # Keep the facts that only `base` has.
             else:
                 object.__setattr__(error, name, value)
         except Exception:

@@ -79,30 +79,39 @@ def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
     circuits = endpoint.circuits
     penalties = NO_PENALTIES if circuits is None else circuits.penalties(now)
     passed_over = _passed_over_for_local(endpoint, now)
+
     rows = []
     sort_keys = {}
     for candidate in service.balancer.candidates:
         instance = service.instances[candidate.node_id]
         score = service.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
+
+        # Collect every reason why the router would rather not pick this instance.
         demotions = dict(_endpoint_demotions(endpoint, candidate, now))
         demotions.update(_health_demotions(service, candidate, instance, now))
         demotions.update(_placement_demotions(service, instance))
         if candidate in passed_over:
             demotions[Demotion.NOT_LOCAL] = LOCAL_PREFERRED
 
+        # Explain them, most severe first. Slow start and high latency follow, but they aren't
+        # demotions, because the score already accounts for them.
         reasons = [demotions[each] for each in sorted(demotions)]
-        # These two aren't demotions, because the score already accounts for them.
         if candidate.node_id in penalties:
             reasons.append("recovered; traffic is ramping up")
         slowness = candidate.current_slowness(now)
         if slowness >= SLOW_THRESHOLD:
             reasons.append(f"latency is {slowness:.1f} times the average")
         ranked = RankedInstance(
-            instance.name, instance.version, instance.zone, round(score, 3), tuple(reasons)
+            node=instance.name,
+            version=instance.version,
+            zone=instance.zone,
+            score=round(score, 3),
+            reasons=tuple(reasons),
         )
         rows.append(RankedCandidate(candidate, ranked))
 
-        # The milder an instance's worst demotion, the better its rank. Load breaks ties.
+        # The milder an instance's worst demotion, the better its rank, and load breaks ties.
+        # Severe demotions have low values, hence the `min` and the negation.
         worst = min(demotions, default=Demotion.NONE)
         sort_keys[candidate] = (-worst, score, candidate.node_id)
     return sorted(rows, key=lambda row: sort_keys[row.candidate])

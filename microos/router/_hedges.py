@@ -71,6 +71,7 @@ class HedgedRequest:
         if self._waiter.is_settled:
             return  # The outcome has arrived, but the waiting task hasn't run yet.
 
+        # Choose an instance as if for a retry after all requests in flight had timed out.
         unanswered = (self._request.attempt, *self._in_flight)
         tried = dict(retry_state.nodes)
         for attempt in unanswered:
@@ -81,19 +82,24 @@ class HedgedRequest:
             )
         except MicroosError:
             return  # All circuit breakers are open.
+
         # `choose` falls back to an instance that has been tried, which is of no use for a hedge.
         if candidate is None or candidate.node_id in tried:
             return
+        # An unhealthy instance is only worth a try if those that we are waiting for are all gone.
         is_last_resort = all(attempt.is_orphaned for attempt in unanswered)
         if endpoint.service.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
-            return  # Unhealthy instances are only used as a last resort.
-        if not retry_state.hedge(now, endpoint.service.budget):
+            return
+        # This uses up an attempt and some of the budget, so it comes after every other check.
+        has_reserved_retry = retry_state.hedge(now, endpoint.service.budget)
+        if not has_reserved_retry:
             return
 
         endpoint.retries += 1
         call.attempt += 1
         hedge = endpoint.begin(candidate, now)
         self.newest = hedge
+
         # Register the hedge before posting it, because `post` may call `_ended` right away.
         self._in_flight[hedge] = call.attempt, do_nothing
         cancel = self._request.encoded.post(self._calls, hedge, partial(self._ended, hedge))

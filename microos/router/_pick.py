@@ -147,6 +147,8 @@ class Candidate:
         """Whether the instance's node is suspected by gossip, or several other nodes report the
         instance as failing. Such instances are picked last.
         """
+
+        # What the instance has reported about its load.
         self.queue = 0.0
         """A moving average of the number of running and queued calls the instance reports."""
         self.last_queue = 0
@@ -158,6 +160,8 @@ class Candidate:
         self.slowness = 1.0
         """The instance's service time relative to the mean, as of `slowness_at`. Always > 0."""
         self.slowness_at = -math.inf
+
+        # What this caller has observed for itself.
         self.calls: dict[int, tuple[float, EndpointLatency]] = {}
         """The send time and the endpoint's latency averages for each call in flight, oldest
         first.
@@ -378,13 +382,17 @@ class LoadBalancer:
         local = self.local
         if local is None or local.is_gossip_suspect or self.is_suspect(local, now):
             return False
+
+        # Give up the preference if the instance is slow, both relatively and in absolute terms.
         # Slowness only decays toward 1, so the stored value rules out most cases cheaply.
         if local.slowness >= SLOW_THRESHOLD:
             slowness = local.current_slowness(now)
             delay = (slowness - 1.0) * averages.service_time
             if slowness >= SLOW_THRESHOLD and delay >= LOCAL_DELAY_MAX:
                 return False
-        # Another instance is less busy if its load is at most this.
+
+        # We are busier than another instance if `our load >= IN_FLIGHT_RATIO * its load + 1`.
+        # Solving that for its load gives a threshold, which only usable instances are held to.
         threshold = (local.known_load(now) - 1.0) / IN_FLIGHT_RATIO
         if threshold < 0.0:
             return True  # Not even an idle instance would qualify.
@@ -405,10 +413,13 @@ class LoadBalancer:
         Cost:
             0.3 µs per scored candidate, of which there are at most 32.
         """
+        # Scoring needs service times, and isn't used to choose between just two instances.
         if len(candidates) <= 2 or not self._has_service_times:
             return self._fewest_in_flight(candidates, now, penalties)
         if len(candidates) > CANDIDATES_MAX:
             candidates = self._shortlist(candidates)
+
+        # Each of our calls in flight stands for those that other callers have sent meanwhile.
         calls_weight = max(1.0, self.callers / 2)
         mean_queue = self._queue_mean
         random = self._random.random
@@ -423,6 +434,8 @@ class LoadBalancer:
             freshness = exp((each.reported_at - now) / QUEUE_AGE)
             queue = mean_queue + freshness * (each.queue - mean_queue)
             queue += len(each.calls) * calls_weight
+            # Start from the current slowness, and add the cost of waiting if a new call would
+            # exceed the number that the instance can run in parallel.
             score = 1.0 + (each.slowness - 1.0) * exp((each.slowness_at - now) / SLOWNESS_AGE)
             excess = queue - each.cap + 1.0
             if excess > 0.0:
@@ -431,8 +444,10 @@ class LoadBalancer:
                 score *= penalties.get(each.node_id, 1.0)
             score *= 1.0 + NOISE * random()
 
+            # An instance that hangs sends no reports, so only our overdue calls can expose it.
             if now - each.oldest_at > LATE_MIN:
                 self._suspect_if_late(each, now)
+
             # Suspected instances go into a worse tier instead of having their scores penalized,
             # because a long queue on a healthy instance could outweigh any fixed penalty.
             # Gossip's suspicion weighs more than our own.

@@ -96,7 +96,7 @@ class RetryState:
     def next_delay(
         self, now: float, budget: RetryBudget, random: RandomSource, *, has_untried: bool
     ) -> float | None:
-        """Return the seconds to wait before the next attempt, or None to give up.
+        """Reserve a retry and return the seconds to wait before it, or return None to give up.
 
         Args:
             budget: The retry budget to charge.
@@ -108,14 +108,19 @@ class RetryState:
             return None
         if has_declined(error):
             return 0.0  # This costs neither an attempt nor any of the budget.
-        if 1 + self.retries >= self._retry.attempts:
+        attempts_made = 1 + self.retries
+        if attempts_made >= self._retry.attempts:
             return None
+
+        # The callee may ask for a minimum delay, or forbid retries with a negative one.
         min_delay = _retry_after(root_cause(error))
-        if not min_delay >= 0.0:  # The delay is negative or NaN.
+        if not min_delay >= 0.0:  # Unlike `<`, this also rejects NaN.
             return None
         backoff = RETRY_BACKOFF.jittered_delay(self.retries, random)
+        # One instance's failure says little about another, so the first failover is immediate.
         skips_backoff = self.retries == 0 and has_untried
         wait = min_delay if skips_backoff else max(min_delay, backoff)
+
         # Check the deadline first, so that a retry that can't happen isn't charged to the budget.
         if now + wait >= self._deadline or not budget.take(now, self._retry.budget):
             return None

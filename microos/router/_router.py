@@ -109,18 +109,22 @@ class Router(Handle):
         endpoint = self._routing.endpoint(f"{service}.*")
         now = self._clock.now()
         with shared_state.lock:
+            # A first attempt adds to the retry budget, and a retry draws on it.
             earlier: tuple[SelectedInstance, ...] = ()
             if after is None:
                 endpoint.service.budget.record_call(now)
             else:
                 earlier = (*after._earlier, after)
                 _charge_retry(endpoint, len(earlier), now)
-            # Treat every instance that has failed as one that didn't respond.
-            tried = {choice.instance.node: False for choice in earlier}
-            only = endpoint.service.select(
+
+            # The request has no selector or metadata of its own, but a traffic split may still
+            # restrict it to some of the instances.
+            split_selector = endpoint.service.select(
                 only=None, key=key, metadata={}, random=self._routing.random
             )
-            best = endpoint.choose(now, key, only, tried=tried)
+            # `tried` tells whether each node responded. We treat all that have failed as silent.
+            tried = {choice.instance.node: False for choice in earlier}
+            best = endpoint.choose(now, key, only=split_selector, tried=tried)
             assert best is not None  # None is only returned if `declined` is non-empty.
             return SelectedInstance(endpoint, best, self._clock, earlier)
 

@@ -118,12 +118,14 @@ class Routes(Handle):
         """
         require_str("service", service)
         self._kernel.access.require_scope("route", "microos:route:write")
+
         _, has_conditions, conditions = service.partition("@")
         if has_conditions and not all("=" in condition for condition in conditions.split(",")):
             raise ValueError(
                 f"invalid traffic split {service!r}: every condition requires a value; expected "
                 "SERVICE@KEY=VALUE,KEY=VALUE"
             )
+
         new_shares = {version: float(share) for version, share in shares.items()}
         are_fractions = all(0.0 <= share <= 1.0 for share in new_shares.values())
         if not are_fractions or sum(new_shares.values()) > 1.000001:  # Allow for rounding errors.
@@ -133,11 +135,13 @@ class Routes(Handle):
             )
 
         def change(splits: TrafficSplits) -> TrafficSplits:
+            """Replace the service's split, or remove it if there are no shares."""
             others = {name: split for name, split in splits.items() if name != service}
             return {**others, service: new_shares} if new_shares else others
 
         await self._value.update(change, timeout=timeout)
-        self._routing.set_splits(self.all())  # The caller's next call could overtake the watch.
+        # `_run` will hear of the change too, but possibly only after our caller's next call.
+        self._routing.set_splits(self.all())
 
     async def _run(self) -> None:
         """Keep the router's splits up to date, and roll back failing canaries."""
@@ -191,7 +195,12 @@ class Routes(Handle):
         tried: SplitOutcomes,
         others: SplitOutcomes,
     ) -> None:
-        """Set a version's share to 0, provided that the service's split still has `shares`."""
+        """Set a version's share to 0, provided that the service's split still has `shares`.
+
+        Args:
+            tried: The call and error counts of the failing version, for the log.
+            others: Those of all other versions combined.
+        """
         reduced = {**shares, version: 0.0}
 
         def change(splits: TrafficSplits) -> TrafficSplits:
@@ -200,10 +209,12 @@ class Routes(Handle):
             return {**splits, service: reduced} if splits.get(service) == shares else splits
 
         try:
-            splits = await update_unchecked(self._value, change, ANALYSIS_INTERVAL)
+            splits = await update_unchecked(self._value, change, timeout=ANALYSIS_INTERVAL)
         except MicroosError:
             return  # The next analysis will try again.
-        if splits.get(service) == reduced:
+
+        is_rolled_back = splits.get(service) == reduced
+        if is_rolled_back:
             log_event(
                 self._kernel.runtime.observe,
                 "warning",

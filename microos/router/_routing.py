@@ -56,7 +56,9 @@ class Routing:
         self._discovery = discovery
         self.clock = kernel.runtime.clock
         self.random = kernel.runtime.random("router")
+
         self._policies: dict[str, Policy] = {"*": Policy()}
+        """The policies by pattern. The default one ensures that every endpoint has a match."""
         self._services: dict[str, RoutedService] = {}
         self._endpoints: dict[str, RoutedEndpoint] = {}
         self._seen_services: dict[str, None] = {}
@@ -66,7 +68,11 @@ class Routing:
         self._always_spread = always_spread
         self._reports = FailureReports(kernel)
         self._callers = 1
+        """The estimated number of nodes that call each service."""
         self._callers_in_zone = 1.0
+        """The fraction of this region's callers that are in our zone."""
+
+        # The latency histograms. The arguments after the description name the labels.
         durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_rpc_duration_seconds",
@@ -80,6 +86,9 @@ class Routing:
             "callee",
             "callee_instance",
         )
+
+        # Calls run either in the node's thread, on `_caller`, or on a data path in the
+        # application's own loop, whose dispatcher `call_on` creates. All of them share this state.
         self._shared = DispatchContext(
             endpoints=self._endpoints,
             look_up=self.endpoint,
@@ -90,10 +99,11 @@ class Routing:
             durations=durations,
         )
         self.has_middleware = bool(middleware)
-        # A data path runs in the application's own loop, so its middleware needs no thread switch.
+        # Middleware is application code, so only the node's thread has to switch threads for it.
         self._loop_middleware = [adapt_middleware(each, SameLoopAdapter()) for each in middleware]
         adapted = [adapt_middleware(each, adapter) for each in middleware]
         self._caller = CallDispatcher(self._shared, kernel.calls, adapted, adapter.run_function)
+
         # Register this after service discovery's callback, because it reads the catalog that the
         # discovery callback updates.
         kernel.members.on_change(self._update_members)

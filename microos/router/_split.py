@@ -57,25 +57,33 @@ class TrafficSplit:
         self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
         self.priority = -len(self._conditions), name
         """The sort key for overlapping splits. The split with the lowest key takes precedence."""
+
         self.shares = dict(sorted(shares.items()))
+        """The share of each rule, sorted by rule so that every node assigns keys the same way."""
         lowest_first = sorted(self.shares, key=lambda rule: self.shares[rule])
         self._rules = {rule: _selector_for(rule) for rule in lowest_first}
         """The selector for each rule (a version or label), ordered by ascending traffic share."""
+
         # If no chosen instance is usable, a call falls back to those whose share isn't 0, and only
-        # then to any instance.
-        excluded = tuple(selector for rule, selector in self._rules.items() if not shares[rule])
+        # then to any instance. Because of `keeps_retries`, a mere retry doesn't get that far.
+        excluded = tuple(selector for rule, selector in self._rules.items() if shares[rule] == 0)
         others = InstanceSelector(without=excluded, fallback=ANY, keeps_retries=True)
+
+        # An instance that matches several rules belongs to the one with the lowest share, so each
+        # rule excludes those that come before it.
         self._chosen: dict[str, InstanceSelector] = {}
-        """The same selectors, excluding instances that match a rule with a lower share."""
+        """The selector for the calls that are assigned to each rule."""
         lower: tuple[InstanceSelector, ...] = ()
         for rule, selector in self._rules.items():
             self._chosen[rule] = msgspec.structs.replace(selector, without=lower, fallback=others)
             lower = (*lower, selector)
         self._rest = InstanceSelector(without=lower, fallback=others)
         """Selects the instances that match no rule."""
+
         self.outcomes: dict[str, SplitOutcomes] = {}
         """Call and error counts per rule. Instances that match no rule are counted under `""`."""
         self._halved_at = 0.0
+        """When those counts were last halved, so that old outcomes fade."""
 
     def applies(self, metadata: Mapping[str, str]) -> bool:
         """Return whether a call with this metadata satisfies all of the split's conditions."""

@@ -105,12 +105,15 @@ class RoutedService:
         """Receives the duration of each attempt, by service and instance."""
         self.balancer = LoadBalancer(caller, random)
         self.budget = RetryBudget()
+
         self.instances: dict[str, Instance] = {}
         """The service's instances, keyed by node ID."""
         self.unhealthy: dict[str, str] = {}
         """The health of each instance with a failing or warning check, keyed by node ID."""
         self.endpoints: dict[str, RoutedEndpoint] = {}
         """The endpoints that have been called, keyed by name."""
+
+        # What it takes to explain a call that finds no instance.
         self.was_known = False
         """Whether we have ever seen an instance of the service."""
         self.missed_at = float("-inf")
@@ -119,6 +122,8 @@ class RoutedService:
         """The names of all services that this node has seen."""
         self.reason = ""
         """Why this node isn't ready, such as not having found a cluster yet."""
+
+        # What steers calls toward some instances and away from others.
         self.failing: Mapping[str, None] = {}
         """The nodes whose instances several other nodes report as failing."""
         self.zone = ""
@@ -158,10 +163,12 @@ class RoutedService:
         if instances:
             self.was_known = True
 
+        # The balancer picks these last: nodes that gossip doubts, or that others report as failing.
         suspects = {each.node for each in instances if each.state != "alive"} | failing.keys()
         removed = self.balancer.sync([(each.node, each.node in suspects) for each in instances])
-        # Discard failures recorded while an instance was unreachable, since they no longer reflect
-        # its health.
+
+        # Failures from the time when an instance was unreachable no longer reflect its health, so
+        # the balancer forgets them, and the endpoints discard its circuits as if it had left.
         self.balancer.reset_failures(returned)
         for endpoint in self.endpoints.values():
             endpoint.sync([*removed, *returned])
@@ -262,14 +269,20 @@ class RoutedEndpoint:
         self.name = name
         self.service = service
         self.averages = EndpointLatency()
-        self.calls = self.successes = self.errors = self.retries = 0
+
+        # Statistics.
+        self.calls = 0
+        self.successes = 0
+        self.errors = 0
+        self.retries = 0
         self.in_progress = 0
         """The number of logical calls in flight."""
         self.last_failure = ""
         """The most recent failure message, for use in `CircuitOpenError`."""
-        self._function = name.rpartition(".")[2]
-        # The requests of `Router.select` cross a socket wherever they go, and a worker with a
-        # single thread could never serve its own.
+
+        _, _, self._function = name.rpartition(".")
+        # The function `*` stands for the requests of `Router.select`. They cross a socket wherever
+        # they go, and a worker with a single thread could never serve its own.
         self._may_prefer_local = not is_always_spread and self._function != "*"
         self._unimplemented: dict[str, Instance] = {}
         """Instances that rejected the endpoint as unknown, keyed by node ID. Each entry is dropped
@@ -277,10 +290,13 @@ class RoutedEndpoint:
         """
         self.candidates = self._find_candidates()
         """The instances that may serve the endpoint. Read-only."""
+
+        # The policy, and what `set_policy` rebuilds when it changes.
         self._random = random
         self._observe = observe
         self.policy = policy
         self.circuits: EndpointCircuits | None = None
+        """The circuit breakers, or None if the policy disables them."""
         self._unhealthy_circuits: Collection[str] = ()
         """The nodes whose circuits are open, half-open or in slow start."""
         self._reset_circuits()
@@ -409,7 +425,10 @@ class RoutedEndpoint:
         service = self.service
         usable: Sequence[Candidate] = self.candidates
         penalties = NO_PENALTIES
-        # While all instances are healthy, first attempts reuse the candidates as they are.
+
+        # First, rule out the instances that must not get the call. Most calls can skip this step.
+        # `declined` needs no test of its own, because a node that has declined is also in `tried`.
+        # If there are no candidates at all, `_usable` raises the error.
         is_restricted = only is not None or tried
         is_degraded = service.unhealthy or self._unhealthy_circuits or not usable
         if is_restricted or is_degraded:
@@ -419,6 +438,7 @@ class RoutedEndpoint:
             if self.circuits is not None:
                 penalties = self.circuits.penalties(now)
 
+        # Then choose among the rest, by key, by proximity and finally by the policy's strategy.
         if len(usable) == 1:
             return usable[0]
         if key is not None:
@@ -426,7 +446,8 @@ class RoutedEndpoint:
             return service.balancer.by_key(usable, now, key)
         if service.near is not None:
             usable = self._nearest(usable, service.near, now)
-        # The preference comes after every restriction, so it can't override any of them.
+        # Our own instance is considered after every restriction, so it can't override any of them.
+        # Once it has failed the call, it has to compete like the others.
         local = self.preferred_local(usable, now)
         if local is not None and local.node_id not in tried:
             return local
@@ -470,17 +491,22 @@ class RoutedEndpoint:
         """
         candidates = self.candidates
         if not candidates:
-            self.service.missed_at = now
+            self.service.missed_at = now  # The monitor reports services that calls fail to find.
             raise self._no_instance_error()
         if only is not None:
             candidates = self._selected_or_fallback(only, now, tried, declined)
             if not candidates:
                 raise self._no_match_error(only)
+
+        # Circuits come before the remaining filters, because panic mode depends on what fraction
+        # of all the selected instances have an open one.
         usable: Sequence[Candidate] = candidates
         if self.circuits is not None and self.circuits.unhealthy:
             usable = self.circuits.usable(candidates, now)
             if not usable:
                 raise self._circuit_open_error(self.circuits.retry_after(candidates, now))
+
+        # Declining is final, whereas the last two filters yield if they would leave nothing.
         if declined:
             usable = [each for each in usable if each.node_id not in declined]
         if self.service.unhealthy:
@@ -636,18 +662,23 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             error: The equivalent of an HTTP error status, which only affects the metrics.
         """
         if self._is_settled:
+            # The attempt already has an outcome, for example because a hedge has overtaken it.
             self.close()
             return
         self._is_settled = True
         service = self._endpoint.service
         averages = self._endpoint.averages
         candidate = self._candidate
+
+        # Every response counts for canary analysis and the metrics.
         if service.splits:
             self._count_for_splits(now, failed=False)
         if service.attempts is not None:
             service.attempts.add((service.name, self.instance.name), error, now - self.since)
-        # Responses that arrive together say much the same about the instance's load. The last one
-        # always counts, because no other would correct the estimates.
+
+        # Responses that arrive together say much the same about the instance's load, so we only
+        # update estimates that are older than `SAMPLE_INTERVAL`. The last call in flight always
+        # counts, because no other would correct them.
         if (
             now - candidate.reported_at >= SAMPLE_INTERVAL
             or now - averages.sampled_at >= SAMPLE_INTERVAL
@@ -655,6 +686,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         ):
             averages.add_latency(now - self.since, now)
             service.balancer.record_response(candidate, averages, load, now)
+
         if self._permit is not None:
             self._permit.succeeded(now)
         # This is `close`, except that the caller already holds the lock and the permit is spent.
@@ -675,7 +707,13 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         self._judge_instance(error, now, has_load=load is not None)
 
     def _judge_instance(self, error: MicroosError, now: float, *, has_load: bool) -> None:
-        """Tell the balancer and the circuit breaker what an error says about the instance."""
+        """Tell the balancer and the circuit breaker what an error says about the instance.
+
+        The order of the cases matters, because most are special cases of `UnavailableError`.
+
+        Args:
+            has_load: Whether the error came with a load report, and thus from the instance itself.
+        """
         if lacks_endpoint(error):
             self._endpoint.mark_unimplemented(self.instance)
         elif isinstance(error, UnavailableError) and error.reason == "draining":
@@ -686,11 +724,12 @@ class RoutedAttempt(msgspec.Struct, eq=False):
                 self._balancer.avoid(self._candidate, now + SHED_WAIT)
             self._record_circuit_success(now)
         elif isinstance(error, OverloadedError):
-            self._record_failure(OVERLOAD_WEIGHT, now, str(error))
+            self._record_failure(weight=OVERLOAD_WEIGHT, now=now, failure=str(error))
         elif isinstance(root_cause(error), UPSTREAM_ERRORS) and has_load:
+            # The instance works, but something that its handler depends on doesn't.
             self._avoid_briefly(now)
         elif isinstance(error, UnavailableError | UncertainError):
-            self._record_failure(1.0, now, str(error))
+            self._record_failure(weight=1.0, now=now, failure=str(error))
         elif has_load:
             # The error was caused by the request or the handler, so it doesn't count against the
             # instance's circuit breaker.

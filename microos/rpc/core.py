@@ -142,6 +142,7 @@ class RpcConnection:
         self._pending: dict[int, float] = {}
         """The deadline of each outgoing call, keyed by ID."""
         self._pending_lanes: dict[int, CallLane] = {}
+        """The lane of each call in `_pending`."""
         self._queued_calls: dict[int, OutgoingMessage] = {}
         """Outgoing calls that are waiting for a free permit in their lane, or for the link to
         drain.
@@ -159,7 +160,9 @@ class RpcConnection:
         self._running: dict[int, float] = {}
         """The deadline of each incoming call, keyed by ID."""
         self._running_lanes: dict[int, CallLane] = {}
+        """The lane of each call in `_running`."""
         self._queued_responses: dict[int, OutgoingMessage] = {}
+        """Responses to finished calls that are waiting for the link, keyed by call ID."""
         self._partial_calls: BodyReassembler[CallFrame] = BodyReassembler(
             arriving or ReassemblyTotal()
         )
@@ -174,6 +177,7 @@ class RpcConnection:
         self._requested_ms = 0
         """The timestamp of the latest `ClockRequest`."""
 
+        # Timers, flow control, and the effects that `take` will return.
         self.deadline = inf
         """The time at which the driver must next call `wake`, or `inf` if no wake-up is needed.
 
@@ -221,6 +225,7 @@ class RpcConnection:
             UnavailableError: If less than a millisecond remains until the deadline.
             LimitError: If the body, the endpoint name or the metadata is too large.
         """
+        # The two clocks are unrelated, so the deadline travels as the time that is left.
         remaining = deadline - now
         budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
         if budget_ms <= 0:
@@ -242,6 +247,8 @@ class RpcConnection:
         lane = self._lanes.select(endpoint, flags)
         self._pending[id] = deadline
         self._pending_lanes[id] = lane
+
+        # Most calls fit in one frame and find a free permit, so they can bypass the queue.
         can_send_now = lane.used < lane.permits and len(body) <= CHUNK and not self.is_blocked
         if can_send_now:
             lane.used += 1
@@ -249,9 +256,10 @@ class RpcConnection:
                 token = self._abbreviate(token, id)
             self._untaken[id] = None
             sent_ms = int(now * 1000.0)
+            size = 0  # Only a chunked body announces its size.
             self._emit(
                 CallFrame(
-                    id, endpoint, budget_ms, attempt, pairs, 0, body, flags, span, token, sent_ms
+                    id, endpoint, budget_ms, attempt, pairs, size, body, flags, span, token, sent_ms
                 )
             )
         else:
@@ -273,6 +281,8 @@ class RpcConnection:
             lane.waiting[id] = message
             self._queued_calls[id] = message
             self._admit(lane)
+
+        # Make sure that the driver wakes us in time to expire the call.
         if deadline < self.deadline:
             self.deadline = deadline
         return id
@@ -342,19 +352,24 @@ class RpcConnection:
             if len(body) > limits.RPC_BODY_MAX:
                 raise call_errors.result_too_large(len(body))
         except RejectedError as error:
+            # Passing on a rejection would wrongly tell the caller that the handler never ran.
             self.fail(id, RemoteError(f"the handler was executed, but {error}"), load)
             return
         except RemoteError as error:
             self.fail(id, error, load)
             return
+
         lane = self._remove_running(id)
         if lane is None:
-            return
+            return  # Nobody is waiting for this response anymore.
+
+        # A response that needs several frames, or finds the link busy, has to wait its turn.
         if len(body) > CHUNK or self.is_blocked:
             header = ResponseFrame(id, load, size=0, body=b"", metadata=pairs)
             self._queue_response(OutgoingMessage(header, body, lane))
         else:
-            self._emit(ResponseFrame(id, load, 0, body, pairs))
+            size = 0  # Only a chunked body announces its size.
+            self._emit(ResponseFrame(id, load, size, body, pairs))
 
     def fail(self, id: int, error: MicroosError, load: LoadReport | None) -> None:
         """Fail an incoming call, unless it is unknown, was cancelled or has expired."""
@@ -415,12 +430,15 @@ class RpcConnection:
         header = message.header
         offset = message.offset
         chunk = message.body[offset : offset + CHUNK]
+
+        # The first chunk travels in the message's header, and each later one in a `ChunkFrame`.
         frame: Frame | None
         if offset > 0:
-            frame = ChunkFrame(header.id, isinstance(header, CallFrame), offset, chunk)
+            of_call = isinstance(header, CallFrame)
+            frame = ChunkFrame(header.id, of_call, offset, chunk)
         elif isinstance(header, CallFrame):
             frame = self._first_call_frame(header, message.announced_size, chunk, now)
-            if frame is None:
+            if frame is None:  # The call has spent all of its time in the queue.
                 self._events.append(
                     CallFailed(header.id, call_errors.overloaded(message), was_queued=True)
                 )
@@ -431,6 +449,7 @@ class RpcConnection:
         else:
             frame = header  # A failure has no body.
 
+        # The message leaves the queue with its last frame.
         message.offset += len(chunk)
         if message.offset >= len(message.body):
             if isinstance(header, CallFrame):
@@ -468,7 +487,9 @@ class RpcConnection:
     def end(self) -> None:
         """Fail all outgoing calls and cancel all incoming ones, because the link is lost."""
         self._frames.clear()
-        self._token_names.clear()
+        self._token_names.clear()  # We can't tell which access tokens have reached the peer.
+
+        # A handler can only have run if the driver has taken the call's last frame.
         for id in self._pending:
             was_sent = id not in self._untaken and id not in self._queued_calls
             self._events.append(CallFailed(id, call_errors.connection_lost(was_sent=was_sent)))
@@ -477,6 +498,7 @@ class RpcConnection:
             if id not in self._partial_calls.bodies and id not in self._held:
                 self._events.append(CallCancelled(id, CancelReason.CONNECTION_LOST))
 
+        # Forget the outgoing calls, the incoming calls, and the flow control that they shared.
         self._pending = {}
         self._pending_lanes = {}
         self._queued_calls = {}
@@ -508,6 +530,7 @@ class RpcConnection:
             1–2 µs for a single-frame body.
         """
         frame = decode_frame(body)
+        # The most frequent frames are tested first, and `isinstance` is faster than `match`.
         if isinstance(frame, ResponseFrame):
             self._on_response(frame, now)
         elif isinstance(frame, CallFrame):
@@ -523,7 +546,7 @@ class RpcConnection:
         elif isinstance(frame, ClockResponse):
             self._peer_clock.synchronize(frame, now)
             self._release_held(frame.requested_ms, now)
-        elif frame.of_call:
+        elif frame.of_call:  # Only `ChunkFrame` is left, which continues a call or a response.
             self._on_call_chunk(frame, now)
         else:
             self._on_response_chunk(frame, now)
@@ -540,13 +563,17 @@ class RpcConnection:
     def _expire_outgoing_calls(self, now: float) -> None:
         """Fail each overdue call with an error that tells whether it may have been executed."""
         overdue = _overdue_ids(self._pending, now)
-        # These calls are about to be reported as unsent, so their frames must never leave.
+
+        # Calls whose last frame the driver hasn't taken yet are about to be reported as unsent, so
+        # that frame must never leave.
         not_sent = {id for id in overdue if id in self._untaken}
         if not_sent:
             self._withdraw(not_sent)
+
         for id in overdue:
             queued = self._queued_calls.get(id)
             if queued is not None:
+                # Flow control has held it back, but the callee may be buffering its first chunks.
                 self.cancel(id, CancelReason.DEADLINE)
                 error: MicroosError = call_errors.overloaded(queued)
             elif id in not_sent:
@@ -608,17 +635,20 @@ class RpcConnection:
             self._pending[id] = max(self._pending[id], now + TRANSFER_IDLE)
 
     def _on_response_chunk(self, chunk: ChunkFrame, now: float) -> None:
+        """Add a chunk to a response, and end the call once the body is complete or lost."""
         if chunk.id not in self._partial_responses.bodies:
             return  # The call has ended, or the response's first frame was lost.
         self._note_progress(chunk.id, now)
         progress = self._partial_responses.add(chunk)
         if progress is ReassemblyStatus.MORE:
             return
-        entry = self._partial_responses.pop(chunk.id)
-        assert entry is not None
-        first, body = entry
+
+        reassembled = self._partial_responses.pop(chunk.id)
+        assert reassembled is not None
+        first, body = reassembled  # The first frame has the response's other fields.
         self._remove_pending(first.id)
         if progress is ReassemblyStatus.COMPLETE:
+            # A size of 0 makes it look as if the whole body had arrived in that frame.
             self._events.append(replace(first, size=0, body=body))
         else:
             error = UncertainError(
@@ -643,6 +673,7 @@ class RpcConnection:
         id = frame.id
         if id in self._running or id in self._queued_responses:
             raise RemoteProtocolError(f"duplicate call ID {id}: the call is already in progress")
+
         lane = self._lanes.select(frame.endpoint, frame.flags)
         # A call holds its permit until its response arrives, so only a caller that ignores its
         # limit can make this many responses pile up.
@@ -656,8 +687,9 @@ class RpcConnection:
         # any rejection, or the two caches would diverge.
         token = frame.token
         is_chunked = frame.size > 0
-        if token and not is_chunked:
-            if not token.isdecimal():
+        if token and not is_chunked:  # A chunked call always carries its token in full.
+            is_reference = token.isdecimal()  # The ID of the call that first carried the token.
+            if not is_reference:
                 _cache_token(self._tokens, str(id), token)
             elif token in self._tokens:
                 token = self._tokens[token]
@@ -665,6 +697,7 @@ class RpcConnection:
                 self._reject(id, lane, call_errors.unknown_token(frame.endpoint))
                 return
 
+        # Reject the call if it has no time left, exceeds its lane's limit, or is too large.
         if frame.budget_ms == 0 or lane.running >= lane.permits:
             self._reject(id, lane, self._rejection_error(frame, lane))
             return
@@ -703,7 +736,10 @@ class RpcConnection:
             call.span,
             token,
         )
+
         if not self._peer_clock.is_prompt(call, deadline):
+            # The call may have been delayed for so long that its caller has given up. Ask for the
+            # caller's clock, and hold the call until the response tells us how much time is left.
             now_ms = int(now * 1000.0)
             # Calls that arrive in the same millisecond share a single `ClockRequest`.
             if not self._held or now_ms != self._requested_ms:
@@ -731,9 +767,8 @@ class RpcConnection:
                     return
                 deadline = min(deadline, self._peer_clock.deadline_of(held.frame))
             if deadline <= now:
-                self.fail(
-                    id, call_errors.expired(held.frame), None
-                )  # This also removes it from `_held`.
+                # This also removes the call from `_held`.
+                self.fail(id, call_errors.expired(held.frame), load=None)
             else:
                 del self._held[id]
                 self._set_running(id, deadline)
@@ -749,26 +784,32 @@ class RpcConnection:
         )
 
     def _on_call_chunk(self, chunk: ChunkFrame, now: float) -> None:
+        """Add a chunk to a call's body, and start or fail the call once it is complete or lost."""
         if chunk.id not in self._partial_calls.bodies:
             return  # The call has ended, or its first frame was lost.
+
+        # A partial call has two deadlines. The one in `_running` is the caller's, or the time at
+        # which the transfer counts as stalled if that comes first.
         caller_deadline = self._partial_calls.deadlines[chunk.id]
+        transfer_deadline = self._running[chunk.id]
+
         progress = self._partial_calls.add(chunk)
-        deadline = self._running[chunk.id]
         if progress is ReassemblyStatus.MORE:
             # The transfer is making progress, so postpone the point at which it counts as stalled.
-            if deadline - now < limits.RPC_REASSEMBLY_TIMEOUT / 2:
+            if transfer_deadline - now < limits.RPC_REASSEMBLY_TIMEOUT / 2:
                 stalls_at = now + limits.RPC_REASSEMBLY_TIMEOUT
                 self._set_running(chunk.id, min(caller_deadline, stalls_at))
             return
-        entry = self._partial_calls.pop(chunk.id)
-        assert entry is not None
-        first, body = entry
+
+        reassembled = self._partial_calls.pop(chunk.id)
+        assert reassembled is not None
+        first, body = reassembled  # The first frame has the call's other fields.
         if progress is not ReassemblyStatus.COMPLETE:
-            self.fail(first.id, call_errors.request_lost(first, progress), None)
-        elif now < deadline:
+            self.fail(first.id, call_errors.request_lost(first, progress), load=None)
+        elif now < transfer_deadline:
             self._start_or_hold(first, body, first.token, caller_deadline, now)
-        else:
-            self.fail(first.id, call_errors.incomplete(first), None)
+        else:  # The last chunk was too late, although `wake` hasn't noticed yet.
+            self.fail(first.id, call_errors.incomplete(first), load=None)
 
     def _set_running(self, id: int, deadline: float) -> None:
         """Register an incoming call, or update its deadline."""
@@ -853,28 +894,33 @@ class RpcConnection:
 
     def check(self) -> None:
         """Assert all invariants."""
+        # The driver will wake us in time for every deadline.
         for calls in (self._pending, self._running):
             assert self.deadline <= min(calls.values(), default=inf) + TICK
         self._partial_responses.check()
         self._partial_calls.check()
+
         # The tables agree on which calls exist.
         assert self._partial_responses.bodies.keys() <= self._pending.keys()
         assert self._partial_calls.bodies.keys() | self._held.keys() <= self._running.keys()
-        lanes = self._lanes.values()
-        queues = self._send_queue.queues
         assert self._queued_calls.keys() <= self._pending.keys() == self._pending_lanes.keys()
         assert self._running.keys() == self._running_lanes.keys()
+
         # The lanes count exactly those calls, and no call waits while a permit is free.
+        lanes = self._lanes.values()
         assert sum(lane.used + len(lane.waiting) for lane in lanes) == len(self._pending)
         assert sum(lane.running for lane in lanes) == len(self._running)
         assert sum(lane.responses for lane in lanes) == len(self._queued_responses)
         for lane in lanes:
             assert max(lane.used, lane.running) <= lane.permits
             assert lane.used == lane.permits or not lane.waiting
+
         # Every queued message is in one queue, and the driver knows that it has to resume.
+        queues = self._send_queue.queues
         queued = sum(map(len, queues.values())) + sum(len(lane.waiting) for lane in lanes)
         assert queued == len(self._queued_calls) + len(self._queued_responses)
         assert self.is_blocked or not queues
+
         assert max(len(self._token_names), len(self._tokens)) <= limits.RPC_TOKENS
 
 
