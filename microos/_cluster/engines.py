@@ -44,6 +44,7 @@ class _Engine:
     """The URL without its credentials."""
     ping: Callable[[], object]
     problem: str = ""
+    """Why the engine is down, or an empty string if it isn't."""
     since: float = 0.0
     """When `problem` began, on the node's clock."""
 
@@ -134,6 +135,7 @@ class EngineMonitor:
         """Store the outcome of a ping, and log it if an outage has begun or ended."""
         was_down = bool(engine.problem)
         engine.problem = "" if error is None else _describe(engine, error)
+
         if error is not None and not was_down:
             engine.since = self._clock.now()
             log_event(

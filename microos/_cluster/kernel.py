@@ -76,12 +76,14 @@ class Kernel:
         self.settings = local.settings
         self.node_id = local.node_id
         self.name = local.name
+
         self.http_address = ""
         """The HOST:PORT that `--http` listens on, which several workers may share."""
         self.console_address = ""
         """The HOST:PORT of an HTTP server that only this node runs, as `console_logins` needs."""
         self.console_logins = ConsoleLogins(self.runtime.clock.wall, self.runtime.entropy)
 
+        # The basics, which nearly every other part uses.
         self.tasks = NodeTasks(self.runtime)
         self.telemetry = NodeTelemetry(local, self.tasks)
         self.state_machines = StateMachineRegistry(self.telemetry)
@@ -91,7 +93,7 @@ class Kernel:
         self.denials = DenialLog(self.runtime, self.telemetry)
         self.registered: RegisteredKeys | None = None
         """The admitted machines, if the cluster uses join tokens."""
-        keys = None
+        keys = None  # Only a trusted node in such a cluster has the cluster's own keys.
         if local.credentials:
             # Only a cluster with join tokens needs this code, which loads `cryptography`.
             from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
@@ -117,26 +119,30 @@ class Kernel:
         self.finder = ClusterFinder(local, self.transport, self.members)
 
         # The Raft log, and what is built on it.
+        #
+        # `current` holds the Raft group, which the role replaces as this node joins or leaves it.
         current = CurrentGroup()
         self.readiness = NodeReadiness(
             local, self.telemetry, self.members, current, self.finder, self.registered
         )
         self.log = ReplicatedLog(
-            local,
-            self.telemetry,
-            self.members,
-            self.state_machines,
-            self.paths,
-            current,
-            self.readiness.reason,
+            local=local,
+            telemetry=self.telemetry,
+            members=self.members,
+            state_machines=self.state_machines,
+            paths=self.paths,
+            current=current,
+            explain=self.readiness.reason,
         )
         self.ring = RingOwnership(local, self.telemetry, self.calls, self.members, self.log)
         self.state_machines.register(self.ring.state_machine, self.ring.report_event)
+
         self.reencryption = Reencryption(self.runtime.clock, self.tasks, self.log, self.keyring)
         # A new leader may use a different primary secret, which requires re-encryption.
         self.telemetry.subscribe(BecameLeader, self.reencryption.start)
         self.admission = None if keys is None else self._create_admission(keys)
         """Admits and revokes members, if the cluster uses join tokens."""
+
         self.quorum_check = QuorumCheck(local, self.calls, self.members, self.log)
         self.tasks.on_start(self.quorum_check.run)
         self.shutdown = ShutdownSequence(
@@ -145,21 +151,24 @@ class Kernel:
 
         # This node's role in the Raft group.
         parts = GroupParts(
-            local,
-            self.tasks,
-            self.telemetry,
-            self.access,
-            self.denials,
-            self.transport,
-            self.members,
-            self.state_machines,
-            self.gateway,
+            local=local,
+            tasks=self.tasks,
+            telemetry=self.telemetry,
+            access=self.access,
+            denials=self.denials,
+            transport=self.transport,
+            members=self.members,
+            state_machines=self.state_machines,
+            gateway=self.gateway,
         )
         self.epochs = EpochMonitor(parts, self.log, self.finder, self.readiness)
         if local.never_holds_log:
             self._role = RaftRole(parts, current, self.log)
         else:
             self._role = self._create_member_role(parts, current)
+
+        # With join tokens, untrusted clients can't gossip, so their membership goes through the
+        # log. This node plays one side of that or the other.
         if self.registered is not None:
             self.state_machines.on_history_replaced(self.registered.trust_registry)
             if local.is_untrusted:
@@ -254,6 +263,7 @@ class Kernel:
             members.adverts.set_has_log(False)
         members.health.begin()
 
+        # From here on, the node is on the network.
         self.finder.seeds.start(nursery)
         nursery.start_soon(self.calls.run)
         nursery.start_soon(self.transport.links.run, *local.listeners)
@@ -263,8 +273,10 @@ class Kernel:
         nursery.start_soon(self.readiness.log_waiting)
         nursery.start_soon(self.readiness.poll_conditions)
         self.tasks.start_registered()
+
         # Yield to the new tasks, so that the KV store and local services are ready when this method
-        # returns.
+        # returns. Once isn't enough: this task would be in the same batch as the new ones, and trio
+        # may run it before them.
         for _ in range(2):
             await trio.lowlevel.checkpoint()
 
@@ -281,7 +293,7 @@ class Kernel:
         """Collect the statistics of all parts."""
         log = self.log
         members = self.members.all()
-        states = Counter(member.state for member in listed_members(members))
+        members_by_state = Counter(member.state for member in listed_members(members))
         counters = self.runtime.counters + self.transport.links.counters
 
         # If the other voters haven't restarted yet, their names are only available from the
@@ -291,11 +303,12 @@ class Kernel:
         def name_of(node_id: NodeId) -> str:
             return names.get(node_id, node_id)
 
+        # These placeholders apply until this node has joined a cluster.
         status = RaftStatus(role="", term=0, commit_index=0, applied_index=0, last_index=0)
-        sessions = 0
+        session_count = 0
         if log.group is not None:
             status = log.group.status()
-            sessions = len(log.group.state_machines.sessions())
+            session_count = len(log.group.state_machines.sessions())
 
         return NodeStatistics(
             node=self.node_id,
@@ -315,11 +328,11 @@ class Kernel:
             learners=tuple(map(name_of, log.configuration.learners)),
             cluster_version=log.cluster_version,
             version_held_by=log.members_below_version(CLUSTER_VERSION),
-            members_alive=states[MemberState.ALIVE],
-            members_suspect=states[MemberState.SUSPECT],
-            members_dead=states[MemberState.DEAD],
-            members_left=states[MemberState.LEFT],
-            sessions=sessions,
+            members_alive=members_by_state[MemberState.ALIVE],
+            members_suspect=members_by_state[MemberState.SUSPECT],
+            members_dead=members_by_state[MemberState.DEAD],
+            members_left=members_by_state[MemberState.LEFT],
+            sessions=session_count,
             health_score=self.members.gossip.core.score,
             storage=self.readiness.storage,
             queues=tuple(self._queues()),

@@ -127,15 +127,18 @@ async def open_local_node(
         StorageError: If the data directory belongs to another node or cluster, or is in use.
         UnauthorizedError: If the join token is rejected.
     """
+    # Load what the previous run has left behind.
     files = await NodeFiles.load(runtime, settings.cluster)
-    log = await files.recover()
+    recovered_log = await files.recover()
     remembered = await files.remembered()
-    has_saved_keys = log is not None and await _has_saved_keys(runtime)
+    has_saved_keys = recovered_log is not None and await _has_saved_keys(runtime)
 
+    # Nobody dials a client that has no services.
     needs_port = bool(service) or not settings.client
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
     listeners = [listener]
 
+    # Admission needs an ID and a name. Clients and observers revise them further down.
     node_id = files.identity.node_id
     role = role or _default_role(settings, service)
     suffix = f"-{node_id[:8]}"
@@ -143,7 +146,7 @@ async def open_local_node(
 
     # Admission registers the node's address, so it can only happen once the port is bound.
     open_key_store = key_store or (lambda: nullcontext(runtime.disk))
-    machine = None
+    client_machine = None
     try:
         async with open_key_store() as disk:
             credentials = await obtain_credentials(
@@ -156,25 +159,30 @@ async def open_local_node(
                 is_ephemeral=key_store is None and settings.data_dir is None,
             )
         if credentials is not None and settings.client:
-            machine = credentials.own_entry()
+            client_machine = credentials.own_entry()
         control_listener = None if listen_locally is None else listen_locally(address)
     except BaseException:
+        # There is no kernel yet that would close the sockets.
         listener.close()
         udp.close()
         raise
     if control_listener is not None:
         listeners.append(control_listener)
 
-    if machine is not None:
+    if client_machine is not None:
         # This is an untrusted client. Peers find its machine's key through its node ID.
-        node_id = untrusted_node_id(runtime.entropy(8).hex(), machine.node_id)
+        node_id = untrusted_node_id(runtime.entropy(8).hex(), client_machine.node_id)
         suffix = client_name_suffix(node_id)
-        remembered = None
-        service = service or _default_service(machine)
-    if settings.client or settings.raft.observer:  # Several processes may share the settings.
+        remembered = None  # It doesn't gossip, so it has no use for a saved member list.
+        service = service or _default_service(client_machine)
+    if settings.client or settings.raft.observer:
+        # Several processes may share the settings, so even a configured name gets a suffix.
         name = _unique_name(settings.name or service or role, runtime.host_name, suffix)
 
-    boot = BootId(int.from_bytes(runtime.entropy(8), "big") | 1)  # 0 stands for an unknown boot.
+    # Setting the lowest bit rules out 0, which stands for an unknown boot.
+    boot = BootId(int.from_bytes(runtime.entropy(8), "big") | 1)
+
+    # Without a secret or join tokens, peers must prove that they belong to the same user.
     shared_keyring = _shared_keyring(settings)
     is_secured = shared_keyring is not None or credentials is not None
     user_credential = None if is_secured else _load_user_credential(runtime)
@@ -188,7 +196,7 @@ async def open_local_node(
         name=name,
         address=address,
         files=files,
-        recovered_log=log,
+        recovered_log=recovered_log,
         remembered=remembered,
         has_saved_keys=has_saved_keys,
         shared_keyring=shared_keyring,

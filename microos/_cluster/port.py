@@ -86,32 +86,38 @@ async def choose_host(
     """
     bind = parse_port_range(settings.bind)
     advertise = parse_port_range(settings.advertise)
-    seed = next(filter(is_remote_ip, peer_hosts(settings)), None)
+
+    # A node that announces a loopback address could never be reached by a remote seed.
+    remote_seed = next(filter(is_remote_ip, peer_hosts(settings)), None)
     configured_host = advertise.host or bind.host
-    if seed and is_loopback_host(configured_host):
-        name = "advertise" if advertise.host else "bind"
+    if remote_seed and is_loopback_host(configured_host):
+        setting = "advertise" if advertise.host else "bind"
         raise SettingsError(
             [
-                f"{name}: other machines can't reach this node at {configured_host}, but the seed "
-                f"{seed} is not on loopback; remove `{name}` to use the local address that routes "
-                "to the seeds, or set it to this machine's network address"
+                f"{setting}: other machines can't reach this node at {configured_host}, but the "
+                f"seed {remote_seed} is not on loopback; remove `{setting}` to use the local "
+                "address that routes to the seeds, or set it to this machine's network address"
             ]
         )
 
+    # The host in `bind` is a specific address, a wildcard such as 0.0.0.0, or empty.
     is_specific = bind.host not in LOOPBACK
     is_wildcard = bool(bind.host) and not is_specific
     if is_specific or (is_wildcard and advertise.host):
         return settings  # There is nothing left to choose.
 
+    # Stay on loopback, unless the node belongs on the network and has an address there.
     host = LOOPBACK[bind.host]
     if is_networked(settings):
         host = await _find_host(settings, known_peers, observe) or host
-    if seed and is_loopback_host(host):
+    if remote_seed and is_loopback_host(host):
         raise UnavailableError(
-            f"this machine has no address that routes to the seed {seed}; start the node after "
-            "the network is up, or set `bind` to a local address of the same IP version",
+            f"this machine has no address that routes to the seed {remote_seed}; start the node "
+            "after the network is up, or set `bind` to a local address of the same IP version",
             reason="bind",
         )
+
+    # A wildcard keeps listening on all interfaces, so the host is only advertised.
     if is_wildcard:
         return settings.replace(advertise=str(PortRange(host)))
     return settings.replace(bind=str(replace(bind, host=host)))
@@ -125,6 +131,8 @@ async def _find_host(
     """Return this machine's address on the cluster's network, or "" to stay on loopback."""
     bind, advertise = port_ranges(settings)
     seeds = [host for host in peer_hosts(settings) if not is_loopback_host(host)]
+
+    # Try the destinations in the order of the module's docstring, starting with IP addresses.
     if host := _route_to([*seeds, advertise.host], bind):
         return host
 
@@ -137,13 +145,15 @@ async def _find_host(
     if host := _route_to([peer.host for peer in peers], bind):
         return host
 
-    # A seed that hasn't resolved may well be remote, so it rules out loopback.
+    # Nothing has a route. Stay on loopback if that is where all the seeds are. A seed that hasn't
+    # resolved may well be remote, so it rules this out.
     are_all_local = len(resolved) == len(seeds) and all(map(_implies_local_cluster, seed_hosts))
     if are_all_local and not advertise.host:
         return ""
 
+    # Guess from the default route, or else from the first interface. This is only logged as
+    # information, because an unresolved seed and a wrong guess each have a warning of their own.
     host = _route_to(ANYWHERE, bind) or _route_to(interface_addresses(), bind)
-    # The cause and a wrong guess each have a warning, which names the right setting.
     log_event(
         observe,
         "info",
@@ -221,12 +231,15 @@ def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
     seeds = with_join_token(settings).seeds
 
     if first_address not in seeds:
-        # A name may lead to this host now or later, and a range can spare a port.
+        # A seed that is a name may still lead to this host, now or later. That is only a
+        # possibility, so its port is avoided only if the range has others.
         named_ports = {parse_address(seed).port for seed in seeds if not is_ip_address(seed)}
         if has_spare_ports and advertise.first in named_ports:
             return without_first_port(settings)
         return settings
 
+    # The first port is a seed's. If it is the only one, the client is left with a random port,
+    # which won't do if others have to dial it.
     if needs_port and not has_spare_ports:
         name = "advertise" if advertise.host else "bind"
         example = _example_range(advertise if advertise.host else bind)
@@ -270,7 +283,10 @@ async def _bind_free_port(
     """Try each port once, and return what `bind` does, or None if all are in use."""
     configured, advertised = port_ranges(settings)
     host = configured.host or LOOPBACK[""]
-    ports = list(configured.ports) if configured.first else []
+
+    # Try the configured ports first. Random ones follow if none is configured, or if any will do.
+    has_fixed_ports = configured.first != 0
+    ports = list(configured.ports) if has_fixed_ports else []
     if not ports or not needs_port:
         ports += [0] * BIND_ATTEMPTS  # With port 0, the operating system chooses.
 
@@ -282,12 +298,13 @@ async def _bind_free_port(
                 continue
             raise _bind_error(configured, error) from error
 
+        # The port is ours. Work out under which address the other nodes reach it.
         bound = listener.address
         public_port = bound.port
-        if port:
+        if port != 0:
             # The two ranges correspond port by port, as in a container's port mapping.
             public_port = advertised.first + (port - configured.first)
-        elif configured.first:
+        elif has_fixed_ports:
             reason = f"{configured} is in use, but a client without services needs no fixed port"
             log_event(runtime.observe, "info", "node.random_port", port=bound.port, reason=reason)
         return listener, udp, Address(advertised.host or bound.host, public_port)

@@ -208,32 +208,38 @@ class NodeReadiness:
         healthy_at = self._clock.now()
         first_dials_end = self._clock.now() + DIAL_TIMEOUT
         # Remember several reasons, because they alternate as a client tries each member in turn.
-        logged = deque[str](maxlen=16)
+        logged_reasons = deque[str](maxlen=16)
         is_dns_reported = False
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             reason = self.reason()
             now = self._clock.now()
-            unresolved = self._finder.seeds.resolution_problem()
+            dns_problem = self._finder.seeds.resolution_problem()
 
+            # A healthy node has no reason that would mention its unresolved seeds, so they get a
+            # warning of their own, once.
             if not reason:
                 healthy_at = now
-                logged.clear()
-                if unresolved and not is_dns_reported:
+                logged_reasons.clear()
+                if dns_problem and not is_dns_reported:
                     log_event(
-                        self._telemetry.emit, "warning", "node.seeds_unresolved", problem=unresolved
+                        self._telemetry.emit,
+                        "warning",
+                        "node.seeds_unresolved",
+                        problem=dns_problem,
                     )
                     is_dns_reported = True
                 continue
 
-            if reason in logged or self._has_own_event(reason):
+            # Otherwise, log each reason once, and only when it is unlikely to go away by itself.
+            if reason in logged_reasons or self._has_own_event(reason):
                 continue
             if now < first_dials_end and self._awaits_a_seed():
                 continue  # The reason would say that the connection has timed out.
             if self._is_kept_out_by_seeds() or now - healthy_at > LOG_WAITING_AFTER:
                 log_event(self._telemetry.emit, "warning", "node.not_ready", reason=reason)
-                logged.append(reason)
-                if unresolved:
+                logged_reasons.append(reason)
+                if dns_problem:  # It is one of the seed problems that a reason lists.
                     is_dns_reported = True
 
     def _has_own_event(self, reason: str) -> bool:

@@ -203,10 +203,12 @@ class Rendezvous:
     ) -> DialResult:
         """Try to get a link to a leaf, and return the result of the direct dial.
 
+        A link that the leaf opens doesn't show in the result, so check `is_linked` afterward.
+
         Args:
             own_address: This node's address, or None if it is a leaf too.
         """
-        result = DialResult("timeout")
+        result = DialResult("timeout")  # This stands if the direct dial is cancelled.
         has_returned = trio.Event()
 
         async def dial_directly() -> None:
@@ -215,12 +217,14 @@ class Rendezvous:
             has_returned.set()
 
         async with trio.open_nursery() as nursery:
+            # Give the direct dial a head start. It keeps running during the steps below.
             nursery.start_soon(dial_directly)
             with self._clock.timeout_at(self._clock.now() + HEAD_START):
                 await has_returned.wait()
             if self._links.is_linked(leaf_id):
                 return result
 
+            # Ask the leaf to connect to us, through every mediator.
             request = RendezvousFrame(RendezvousKind.REVERSE, leaf_id, address=own_address)
             asked = set()
             for mediator_id in mediators:
@@ -228,11 +232,15 @@ class Rendezvous:
                     asked.add(mediator_id)
             # `receive` and `link_changed` remove each mediator that turns out to be of no use.
             self._asked[leaf_id] = asked
-            # The leaf may need one dial to find out that it must use a tunnel.
+
+            # Wait for the link while any mediator remains. Allow time for two dials, because the
+            # leaf may need one to find out that it must use a tunnel.
             with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
                 while asked and not self._links.is_linked(leaf_id):
                     await self._changed.park()
             self._asked.pop(leaf_id, None)
+
+            # Without a link, the nursery waits for the direct dial, which is the last hope.
             if self._links.is_linked(leaf_id):
                 nursery.cancel_scope.cancel()
         return result

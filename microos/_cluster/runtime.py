@@ -95,16 +95,18 @@ def system(
 
     Args:
         data_dir: The data directory through which this process shares the user credential.
+
+    The other arguments become the `Runtime` fields of the same name.
     """
     counters: Counter[str] = Counter()
     # The first call to `now` replaces the method with a faster implementation, so call it before
     # any component caches a reference.
     clock.now()
 
-    def stream(consumer: str) -> RandomSource:
+    def random_stream(consumer: str) -> RandomSource:
         return random.Random(f"{consumer}/{os.urandom(16).hex()}")
 
-    def observed(source: str, diagnostic: object) -> None:
+    def observe_safely(source: str, diagnostic: object) -> None:
         try:
             observe(source, diagnostic)
         except Exception:
@@ -121,11 +123,11 @@ def system(
     raise_descriptor_limit()
     return Runtime(
         clock=clock,
-        random=stream,
+        random=random_stream,
         entropy=os.urandom,
         network=SystemNetwork(),
         disk=disk,
-        observe=observed,
+        observe=observe_safely,
         counters=counters,
         work=trio.to_thread.run_sync,
         is_shared=is_shared,

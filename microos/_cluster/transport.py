@@ -76,7 +76,12 @@ OTHER_CLUSTER_AGE = 600.0
 
 
 class NodeTransport:
-    """A node's links, with the RPC drivers, gossip and the member table on top of them."""
+    """A node's links, with the RPC drivers, gossip and the member table on top of them.
+
+    Args:
+        registered: The admitted machines, or None unless the cluster uses join tokens.
+        keys: The keys of such a cluster, which an untrusted client doesn't have.
+    """
 
     def __init__(
         self,
@@ -95,10 +100,12 @@ class NodeTransport:
         self._registered = registered
         self._keys = keys
         self._keyring = local.shared_keyring if keys is None else keys.traffic
+
         self._started_at = self._clock.now()
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
         """The time and source of each foreign cluster's last connection attempt."""
         self._is_copy = False
+        """Whether an older process has this node's ID, so that this one is about to exit."""
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """Handlers for the role-dependent channels. Frames without a handler are dropped."""
 
@@ -113,6 +120,7 @@ class NodeTransport:
         self._rendezvous = Rendezvous(local, tasks, self.links)
 
     def _create_links(self) -> LinkManager:
+        """Return the link manager, with its callbacks leading to the methods of this class."""
         local = self._local
         return LinkManager(
             self._hello,
@@ -177,17 +185,28 @@ class NodeTransport:
         return paths
 
     def _create_gossip(self) -> GossipDriver:
+        """Return the gossip driver, with a core that knows this node and its saved members."""
         local = self._local
         settings = local.settings
+
+        # The labels tell peers that this node never joins the Raft group. A client starts as a
+        # leaf, which accepts no calls, until it announces a service.
         labels = {}
         if settings.client:
             labels[CLIENT] = LEAF
         elif settings.raft.observer:
             labels[OBSERVER] = ""
+
         return GossipDriver(
             runtime=local.runtime,
             core=Gossip(
-                LocalMember(local.node_id, local.boot, local.name, local.address, labels),
+                LocalMember(
+                    node_id=local.node_id,
+                    boot=local.boot,
+                    name=local.name,
+                    address=local.address,
+                    labels=labels,
+                ),
                 settings=settings.gossip,
                 random=local.runtime.random("gossip"),
                 now=self._clock.now(),
@@ -283,6 +302,7 @@ class NodeTransport:
 
     def _admit(self, hello: Hello, certified_key: bytes) -> str:
         """Return the reason to reject a link, or an empty string."""
+        # With join tokens, the peer must prove that it is a registered machine.
         if self._registered is not None:
             objection = self._registered.rejection_reason(hello, certified_key)
             if objection:
@@ -361,6 +381,7 @@ class NodeTransport:
         """Tell the protocols about a change of a link, and then report it."""
         if isinstance(diagnostic, LinkUp | LinkLost | DialFailed):
             self._rendezvous.link_changed(diagnostic.node_id)
+
         match diagnostic:
             case LinkUp():
                 self.calls.link_up(diagnostic.node_id, diagnostic.boot, diagnostic.service)
@@ -372,14 +393,17 @@ class NodeTransport:
                 self.calls.dial_failed(diagnostic.node_id, diagnostic.outcome)
                 is_revoked = diagnostic.outcome == "rejected:revoked"
                 if is_revoked and not is_untrusted(diagnostic.node_id):
-                    # A revoked member rarely receives the log entry, so it can't tell its clients.
+                    # A member says that this node has been revoked. We will hardly receive the log
+                    # entry that would tell our clients, so send them to other members.
                     for client_id in filter(is_untrusted, self._connected()):
                         self.links.close(client_id, "leave")
             case DuplicateNodeId() if diagnostic.is_older and not self._is_copy:
+                # Of two processes with the same node ID, the younger one exits.
                 self._is_copy = True
                 self._tasks.spawn(lambda: self._exit_as_duplicate(diagnostic.address))
             case ForeignTraffic():
                 self._counters["links.foreign"] += 1
+
         self._telemetry.emit("links", diagnostic)
 
     def _on_gossip_diagnostic(self, diagnostic: object) -> None:

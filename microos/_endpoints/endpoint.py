@@ -115,14 +115,17 @@ class TypedContract:
             )
         if timeout is not None and (math.isnan(timeout) or timeout <= 0):
             raise ValueError(f"{name}: the timeout must be positive or inf, got {timeout}")
+
         self.name = name
         self.returns = returns
         self.yields = yields
         self.idempotent = idempotent
         self.timeout = timeout
         self.encoded = EncodedContract(name, idempotent, timeout)
+        """The same endpoint, for a caller that has already encoded the arguments."""
         self.result_codec = codec_of(returns, name)
         self._item_codec = UNTYPED
+        """The codec for the items of a stream argument, whose type only an `Endpoint` knows."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
@@ -145,6 +148,7 @@ class TypedContract:
         else:
             return arguments, None
 
+        # There is at least one. Collect them all, so that a second one can be rejected.
         streams = [value for value in arguments if hasattr(value, "__aiter__")]
         if keywords:
             for keyword, value in list(keywords.items()):
@@ -154,6 +158,7 @@ class TypedContract:
             raise TypeError(
                 f"{self.name}: at most one stream argument is allowed, got {len(streams)}"
             )
+
         (stream,) = streams
         return tuple(value for value in arguments if value is not stream), stream
 
@@ -242,6 +247,7 @@ class Endpoint(TypedContract):
         self.function: str = function or getattr(handler, "__name__", repr(handler))
         name = f"{service}.{self.function}"
         signature = types.signature(name, handler, needs_hints=not self.is_task)
+
         is_built_in = internal and is_internal(service)
         if is_built_in:
             schema = b""
@@ -251,6 +257,7 @@ class Endpoint(TypedContract):
         """The JSON Schema of the arguments and result, encoded deterministically. It is empty for
         built-in endpoints, which are never listed.
         """
+
         super().__init__(
             name,
             signature.returns,
@@ -263,6 +270,8 @@ class Endpoint(TypedContract):
         self.limit = limit
         self.scope = scope
         self.public = public
+
+        # Each of these steps uses the attributes that the previous one has set.
         self._set_parameters(signature.parameters)
         self._set_arguments()
         self.rate_key = None if limit is None else key_function(name, limit.key, self.parameters)
@@ -276,6 +285,7 @@ class Endpoint(TypedContract):
         """Calls the handler with what `arguments` returns, where keyword-only values come last."""
         if self.keyword_only:
             self.invoke = _positionally(self.handler, self.keyword_only)
+
         self.parameters = tuple(each for each in declared if not each.is_stream)
         """The handler's parameters, excluding the stream parameter."""
         self.stream_index: int | None = None
@@ -284,6 +294,8 @@ class Endpoint(TypedContract):
         """The item type of the stream parameter."""
         self._stream: types.HandlerParameter | None = None
 
+        # Find the stream parameter, and the position of each parameter that accepts a keyword. A
+        # keyword-only one is at infinity, because no positional argument can ever fill it.
         positions: dict[str, float] = {}
         for index, parameter in enumerate(declared):
             if parameter.is_keyword_only:
@@ -340,9 +352,11 @@ class Endpoint(TypedContract):
         """
         index = self.stream_index
         if index is None:
-            return arguments, None
+            return arguments, None  # The handler takes no stream.
         assert self._stream is not None
         name = self._stream.name
+
+        # Take the stream from wherever the caller has put it. It stays None if it is missing.
         stream = None
         is_passed_by_position = index < len(arguments) and not self._stream.is_keyword_only
         if is_passed_by_position:
@@ -352,6 +366,7 @@ class Endpoint(TypedContract):
             arguments = (*arguments[:index], *arguments[index + 1 :])
         elif keywords and not self._stream.is_positional_only:
             stream = keywords.pop(name, None)
+
         if not isinstance(stream, AsyncIterable):
             raise TypeError(
                 f"{self.name}: argument {index + 1} must be an async iterator, or an iterator in "
@@ -383,11 +398,17 @@ class Endpoint(TypedContract):
     def encode_call(
         self, arguments: tuple[Any, ...], keywords: Mapping[str, Any], options: tuple[str, ...] = ()
     ) -> bytes:
-        """Like `encode`, but with keyword arguments."""
+        """Like `encode`, but with keyword arguments.
+
+        `options` is unused, because only a caller without a signature has any to report.
+        """
         if not keywords:
             return self.encode(arguments)
-        sent = SentArguments(self._names)
+
+        # Binding checks the call, and yields a value for each parameter, which selects its codec.
+        # Each value is then sent in the way that it was passed: by position or by name.
         values = self._bind_at_caller(*arguments, **keywords)
+        sent = SentArguments(names=self._names)
         for index, value in enumerate(values):
             if value is types.OMITTED:
                 continue  # The callee applies its own default, which may be newer than ours.
@@ -412,6 +433,9 @@ class Endpoint(TypedContract):
     def check_streams(self, flags: int) -> None:
         """Check that the caller and the handler agree on whether input and output are streamed.
 
+        Args:
+            flags: The request's flags, which say what the caller expects.
+
         Raises:
             RejectedError: With reason `bad_request`, if they disagree.
         """
@@ -432,6 +456,7 @@ class Endpoint(TypedContract):
             mismatch = "the endpoint does not accept stream arguments (async iterators)"
         else:
             return
+
         message = f"call to {self.name} was rejected: {mismatch}"
         raise mark_as_request_error(
             RejectedError(message, reason="bad_request", endpoint=self.name)
@@ -455,13 +480,13 @@ class Endpoint(TypedContract):
 
         # Most calls pass a valid number of positional arguments, in the order of our parameters.
         # Those are decoded right here, and all others take the slower path through `_bind`.
-        if type(sent) is list:
+        if type(sent) is list:  # A plain array of positional arguments.
             parts = sent
         elif sent.keywords or (sent.names != self._names and self._may_disagree(sent)):
             return self._bind(sent, is_json)
         else:
             parts = sent.positional
-        if len(parts) not in self._prefixes:
+        if len(parts) not in self._prefixes:  # Its keys are the valid numbers of arguments.
             return self._bind(SentArguments(positional=parts), is_json)
 
         format: Format = "json" if is_json else "msgpack"
@@ -473,6 +498,9 @@ class Endpoint(TypedContract):
                 arguments.append(codec.decode(part, format, is_foreign=is_json))
         except InvalidValueError as error:
             raise mark_as_request_error(self._invalid_argument(len(arguments), error)) from None
+
+        # Python fills in ordinary defaults, but not those of keyword-only parameters, which
+        # `invoke` takes by position, or those inside a pydantic `Field`.
         if self._needs_defaults:
             arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
@@ -485,6 +513,8 @@ class Endpoint(TypedContract):
 
     def _bind(self, sent: SentArguments, is_json: bool) -> tuple[Any, ...]:
         """Match arguments to parameters and decode them, returning a value for every parameter."""
+        # Match the arguments while they are still encoded, because their parameters determine how
+        # they are decoded.
         positional, keywords = self._name_moved_arguments(sent)
         if sent.options:
             self._check_options(sent.options, len(positional))
@@ -494,6 +524,7 @@ class Endpoint(TypedContract):
             path = self._path_of_mismatch(len(positional), keywords)
             raise self._mismatch(str(error), path) from None
 
+        # There is now one part for each parameter, in the order of the parameters.
         format: Format = "json" if is_json else "msgpack"
         arguments: list[Any] = []
         for index, part in enumerate(parts):

@@ -104,7 +104,9 @@ def key_function(
     """
     if key in (None, BY_ACCOUNT, BY_SERVICE):
         return None
-    function, names = _key_source(endpoint, key, parameters)
+
+    # The key is computed from some of the handler's parameters, which must all exist.
+    compute_key, names = _key_source(endpoint, key, parameters)
     indexes = {each.name: index for index, each in enumerate(parameters)}
     unknown = [name for name in names if name not in indexes]
     if unknown:
@@ -114,9 +116,10 @@ def key_function(
         )
 
     def key_of(arguments: tuple[Any, ...]) -> int:
+        # Trailing arguments that were left at their defaults may be missing.
         omitted = parameters[len(arguments) :]
         values = [*arguments, *(parameter.new_default() for parameter in omitted)]
-        value = function(**{name: values[indexes[name]] for name in names})
+        value = compute_key(**{name: values[indexes[name]] for name in names})
         # A caller must not get a new allowance by reordering a dict or spelling out a default.
         return secure_u64(msgspec.json.encode(value, enc_hook=_plain_key, order="deterministic"))
 
@@ -202,9 +205,12 @@ class RateLimiter:
             OverloadedError: With reason `rate_limit`, if the call exceeds the rate limit and
                 waiting is disabled or would overrun the deadline.
         """
+        # `interval` is the time between evenly spaced calls, at this instance's share of the rate.
         limit = self._limit
-        count = max(1, self._instances()) if limit.shared else 1
-        interval = count / limit.rate
+        instances = max(1, self._instances()) if limit.shared else 1
+        interval = instances / limit.rate
+
+        # `due` is when this call would start if the key's calls were evenly spaced.
         due = now
         if key in self._due:
             # Rejected calls count as use too, so that the busiest keys are evicted last.
@@ -212,14 +218,16 @@ class RateLimiter:
             due = max(self._due[key], now)
         else:
             self._make_room(now)
+
         # A burst of n calls is allowed by letting each call be n - 1 intervals ahead of its time.
-        burst = max(1.0, limit.burst / count)
+        burst = max(1.0, limit.burst / instances)
         wait = due - now - (burst - 1.0) * interval
         must_wait = wait > WAIT_MIN
         if must_wait:
             can_wait = limit.wait and now + wait < deadline
             if not can_wait:
                 raise self._rejection(wait)
+
         # Only an admitted call uses up the allowance, so that retries can't starve a key.
         self._due[key] = due + interval
         return now + wait if must_wait else None

@@ -314,11 +314,15 @@ def remote(
         raise TypeError(
             f"{name}: specify either returns=TYPE or, for a streaming endpoint, yields=TYPE"
         )
+
+    # Exactly one of the two was given.
     is_stream = yields is not UNSET
-    kind = yields if is_stream else returns
-    if types.is_stream(kind):
+    result_type = yields if is_stream else returns
+    if types.is_stream(result_type):
         raise TypeError(f"{name}: specify the stream's item type, such as yields=int")
-    contract = TypedContract(name, kind, yields=is_stream, idempotent=idempotent, timeout=timeout)
+    contract = TypedContract(
+        name, result_type, yields=is_stream, idempotent=idempotent, timeout=timeout
+    )
     return RemoteStream(contract) if is_stream else Remote(contract)
 
 

@@ -177,6 +177,7 @@ async def call_with_arguments(
 
     Args:
         name: The endpoint name, for error messages.
+        arguments: The stream argument, whose items are sent to the handler.
         encode: Encodes one item from `arguments`.
         call: The function that performs the call. It receives `call_arguments` and `streams=`.
         streams: Holds the result stream, if the call is bidirectional.
@@ -203,19 +204,22 @@ async def call_with_arguments(
     # too, and it is the cause that the caller needs to see.
     await scheduler.run_alongside(make_call, upload.run)
 
-    failure = upload.failure
-    if failure is None:
+    upload_error = upload.failure
+    if upload_error is None:
         if call_error is not None:
             raise call_error
         return result
-    denies_effect = isinstance(failure, UnavailableError | RejectedError)
+
+    # The upload has failed. These two errors promise that the call had no effect, which the
+    # iterator can't know. Our own rejection of an invalid item is passed on as it is.
+    denies_effect = isinstance(upload_error, UnavailableError | RejectedError)
     may_have_run = not isinstance(call_error, UnavailableError)
     if denies_effect and may_have_run and not upload.has_invalid_item:
         raise UncertainError(
-            f"{name}: the handler may have run, but the input stream failed: {failure}",
+            f"{name}: the handler may have run, but the input stream failed: {upload_error}",
             reason="interrupted",
-        ) from failure
-    raise failure
+        ) from upload_error
+    raise upload_error
 
 
 class _Upload:

@@ -97,6 +97,7 @@ def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> Handl
         raise TypeError(METHOD_ERROR.format(name))
     if not inspect.isfunction(handler):
         raise TypeError(f"{name}: a handler must be a function, got {handler!r}")
+
     hints = _resolve_hints(name, handler)
     parameters = list(inspect.signature(handler).parameters.values())
     for parameter in parameters:
@@ -106,21 +107,23 @@ def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> Handl
                 "accept a list or a dict"
             )
 
+    # Every parameter and the result need a type.
     needed_hints = [parameter.name for parameter in parameters] + ["return"]
-    for hinted in needed_hints:
-        if hinted in hints:
+    for hint_name in needed_hints:
+        if hint_name in hints:
             continue
-        if hinted == "self":  # In the body of its class, a method is still a plain function.
+        if hint_name == "self":  # In the body of its class, a method is still a plain function.
             raise TypeError(METHOD_ERROR.format(name))
         if needs_hints:
-            raise TypeError(f"{name}: `{hinted}` is missing a type annotation")
-        hints[hinted] = Any
+            raise TypeError(f"{name}: `{hint_name}` is missing a type annotation")
+        hints[hint_name] = Any
 
     returns, yields = _result_type(name, handler, hints["return"])
     described = tuple(
         _parameter(name, parameter, hints[parameter.name], is_async(handler))
         for parameter in parameters
     )
+
     streams = [parameter for parameter in described if parameter.is_stream]
     if len(streams) > 1:
         raise TypeError(
@@ -160,8 +163,10 @@ def _result_type(name: str, handler: Handler, hint: Any) -> tuple[Any, bool]:
 def _parameter(
     name: str, parameter: inspect.Parameter, hint: Any, is_async_def: bool
 ) -> HandlerParameter:
+    """Describe one parameter of the endpoint `name`, given its resolved annotation."""
     kind, is_stream = _item_type(name, parameter.name, hint, is_async_def)
     default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
+
     field: Any = None
     # The class is recognized by its name, so that we needn't import pydantic.
     if type(default).__name__ == "FieldInfo":
@@ -175,12 +180,13 @@ def _parameter(
             default = field.get_default(call_default_factory=True)
     elif is_stream and default is not msgspec.NODEFAULT:
         raise TypeError(f"{name}: stream parameter `{parameter.name}` cannot have a default value")
+
     return HandlerParameter(
-        parameter.name,
-        kind,
-        default,
-        is_stream,
-        field,
+        name=parameter.name,
+        kind=kind,
+        default=default,
+        is_stream=is_stream,
+        field=field,
         is_positional_only=parameter.kind is parameter.POSITIONAL_ONLY,
         is_keyword_only=parameter.kind is parameter.KEYWORD_ONLY,
     )
@@ -213,6 +219,7 @@ def binder(
     bind: FunctionType = eval(f"lambda {', '.join(header)}: ({values})", {})
 
     bind.__qualname__ = name  # The interpreter's errors then name the endpoint.
+    # Optional parameters default to `OMITTED`, so that the result shows which ones were left out.
     bind.__defaults__ = (OMITTED,) * (len(positional) - required_count(positional))
     bind.__kwdefaults__ = {each.name: OMITTED for each in keyword_only if not each.required}
     return bind
@@ -269,12 +276,15 @@ def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempote
     Raises:
         TypeError: If a type isn't supported, or a default can't be represented in JSON.
     """
+    # Arguments are described as they are accepted, and the result as it is serialized, which can
+    # differ for a pydantic model. If both define a type, the arguments' version wins.
     parameter_schemas, parameter_definitions = json_schemas(
         [codec_of(parameter.kind, name) for parameter in signature.parameters]
     )
     (result_schema,), result_definitions = json_schemas(
         [codec_of(signature.returns, name)], "serialization"
     )
+
     # The encoder sorts the keys, so the order in which they are added doesn't matter.
     document: dict[str, Any] = {
         "title": name,
@@ -295,12 +305,18 @@ def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempote
 def _describe_parameters(
     name: str, parameters: Sequence[HandlerParameter], schemas: Sequence[dict[str, Any]]
 ) -> dict[str, Any]:
-    """Return the `arguments`, `keywords` and `takes` of a schema, given each parameter's own."""
+    """Return the `arguments`, `keywords` and `takes` entries of an endpoint's schema.
+
+    Args:
+        schemas: The schema of each parameter, to which its name and its default are added.
+    """
     described: dict[str, Any] = {}
     positional: list[HandlerParameter] = []
-    items: list[dict[str, Any]] = []
+    positional_schemas: list[dict[str, Any]] = []
     keywords: dict[str, Any] = {}
     required_keywords: list[str] = []
+
+    # Sort the parameters by how they are passed: as a stream, only by keyword, or by position.
     for parameter, parameter_schema in zip(parameters, schemas, strict=True):
         parameter_schema["title"] = parameter.name
         _add_default(name, parameter, parameter_schema)
@@ -312,13 +328,13 @@ def _describe_parameters(
                 required_keywords.append(parameter.name)
         else:
             positional.append(parameter)
-            items.append(parameter_schema)
+            positional_schemas.append(parameter_schema)
 
     described["arguments"] = {
         "type": "array",
-        "prefixItems": items,
+        "prefixItems": positional_schemas,
         "minItems": required_count(positional),
-        "maxItems": len(items),
+        "maxItems": len(positional_schemas),
     }
     if keywords:
         described["keywords"] = {

@@ -130,6 +130,8 @@ class BlockingScheduler(ForeignScheduler):
         """Wait up to `timeout` seconds for an event, and run the callbacks that are due."""
         timers = self._timers
         soon = self._soon
+
+        # Don't block if callbacks are waiting, or for longer than until the first timer.
         if soon:
             timeout = 0.0
         elif timers:

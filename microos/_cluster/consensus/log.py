@@ -77,6 +77,7 @@ class ReplicatedLog:
         self._paths = paths
         self._current = current
         self._explain = explain
+
         self._commits = SpanDurations(
             telemetry.metrics,
             "microos_commit_duration_seconds",
@@ -85,6 +86,7 @@ class ReplicatedLog:
         self._volatile = _VolatileMajority(members=None, configuration=None, names=[])
         """A cache that is replaced as a whole, because other threads read it."""
         self.is_closed = False
+        """Whether the node has stopped, after which all requests fail."""
 
     @property
     def group(self) -> MemberGroup | ClientGroup | None:
@@ -188,22 +190,27 @@ class ReplicatedLog:
         session: NodeSession | None,
         at_leader: bool,
     ) -> bytes:
+        """Make one attempt for `submit`, in whichever thread suits the command."""
+        # This runs in the caller's thread. Each `in_node` is a trip to the node's thread, so avoid
+        # it if the group and the session are already at hand.
         group = self._current.group
         if group is None or not self.is_ready:
             group = await in_node(self.wait_joined(deadline))
         sessions = group.sessions
         if session is None:
             ttl = self._local.settings.sync.command_ttl
-            # `peek` is thread-safe, which saves a trip to the node's thread for most commands.
+            # `peek` is thread-safe, and finds the shared session if it is already open.
             session = sessions.peek(ttl) or await in_node(sessions.get(ttl, deadline))
-        # Clients and observers have no local Raft log, and may be unable to reach the leader
-        # directly.
+
+        # `at_leader` bypasses this node's disk, so it means nothing to clients and observers. They
+        # have no local Raft log, and may be unable to reach the leader directly.
         at_leader = at_leader and self.is_local
         arguments = sessions, state_machine, command, session, deadline, at_leader
         if at_leader or self._state_machines.is_on_every_node(state_machine):
             # The node's thread has to apply such a command before its caller may continue, so a
             # data path would only add a detour.
             return await in_node(_send(None, *arguments))
+        # This calls `_send` with the data path as its first argument.
         return await self._paths.run(_send, *arguments)
 
     async def session(

@@ -146,18 +146,21 @@ class QuorumCheck:
             with suppress(MicroosError):
                 await self._log.barrier(timeout=self._timeout)
                 is_confirmed = True
-                nursery.cancel_scope.cancel()
+                nursery.cancel_scope.cancel()  # There is no need to wait for the pings.
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(confirm)
             pongs = await self.ping(voters(configuration))
+            # A node that hasn't joined yet knows no voters. A tolerance of 0 is a bare majority.
             if configuration.voters and failure_tolerance(configuration, pongs) >= 0:
                 is_confirmed = True
             else:
                 # Pings can fail instantly, so give the barrier a chance.
                 await self._clock.sleep_until(started + BARRIER_TIMEOUT)
             nursery.cancel_scope.cancel()
-        # If the local process was stalled, unread responses may still be in the socket buffers.
+
+        # If the check took longer than its timeouts allow, this process was stalled. Its failure
+        # then proves nothing, because unread responses may still be in the socket buffers.
         was_stalled = self._clock.now() > started + self._timeout + BARRIER_TIMEOUT
         return is_confirmed or was_stalled
 

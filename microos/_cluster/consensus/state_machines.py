@@ -17,16 +17,21 @@ class StateMachineRegistry:
 
     def __init__(self, telemetry: NodeTelemetry) -> None:
         self._telemetry = telemetry
+
         self.all: list[StateMachine] = []
+        """The state machines, in the order of their registration."""
         self.members_only: dict[int, None] = {}
         """The numbers of the state machines that aren't replicated to clients and observers."""
         self.handlers: dict[int, Callable[[object], None]] = {}
         """Maps each state machine's number to its event handler."""
         self.audit_trails: list[Callable[[], AuditTrail]] = []
         """The trails that `node.auth.audit` includes. Restoring a snapshot replaces a trail."""
+
         self._on_snapshot: list[Callable[[], Awaitable[None]]] = []
         self._on_history_replaced: list[Callable[[], None]] = []
         self._in_history = CancelScopes()
+        """The open `until_history_replaced` blocks."""
+
         self.history = 0
         """How often this node has found that the cluster no longer has what it had applied.
 

@@ -48,7 +48,12 @@ async def read_state(disk: Disk) -> BootstrapState | None:
 
 
 class Bootstrapper:
-    """Runs one node's bootstrap core until there is a cluster."""
+    """Runs one node's bootstrap core until there is a cluster.
+
+    Args:
+        survey: Returns which nodes are currently at the seeds' addresses.
+        eligible: Given the acceptors, returns the nodes that may become voters.
+    """
 
     def __init__(
         self,
@@ -69,10 +74,13 @@ class Bootstrapper:
         self._eligible = eligible
         self._send = send
         self._on_diagnostic = on_diagnostic
+
         self._inbox: deque[tuple[BootstrapMessage, NodeId]] = deque(maxlen=INBOX)
         self._drops = 0
+        """The number of messages that a full inbox has dropped."""
         self._awake = trio.Event()
         self._found: InitialCluster | None = None
+        """The existing cluster that another member has announced, if any."""
 
     def receive(self, body: bytes, sender: NodeId) -> None:
         """Process a frame from the bootstrap channel.

@@ -100,16 +100,20 @@ class EpochMonitor:
             await self._clock.sleep_until(next_second(self._clock.now()))
             if group.consensus.has_active_leader:
                 heard_at = self._clock.now()
-            is_silent = self._clock.now() - heard_at >= LEADERLESS_TIMEOUT
+            is_leaderless = self._clock.now() - heard_at >= LEADERLESS_TIMEOUT
+
             for node_id in self._finder.in_later_epoch(ours):
                 is_voter = node_id in all_voters(group.state_machines.configuration)
-                if not (is_silent or is_voter):
+                if not (is_leaderless or is_voter):
                     continue
+
+                # Gossip alone is no reason to abandon a log, so have a majority confirm it.
                 theirs = await self._ask_for_epoch(node_id)
                 if theirs is None or theirs.id != ours.id:
                     continue
                 if ours.epoch < theirs.epoch <= ours.epoch + SKIPPED_EPOCHS_MAX:
-                    # The node that started the new epoch is the only initial voter.
+                    # Join without a list of initial voters, because the only one is the node that
+                    # started the new epoch.
                     self._end(partial(self._files.join, InitialCluster(theirs.id, theirs.epoch)))
                     return
 
@@ -139,30 +143,39 @@ class EpochMonitor:
         """Return the cluster epoch, log position and chunked snapshot of the given state machines.
 
         Args:
+            numbers: The numbers of the state machines to copy.
             stale: Skip the read barrier, and use the state that this node has applied so far.
 
         Raises:
             NoQuorumError: If a majority doesn't respond in time, or this node has no state yet.
             UnavailableError: If a state machine is members-only and this node has no log replica.
+            UnauthorizedError: If this node is an untrusted client.
         """
         if self._parts.local.is_untrusted:
             raise UnauthorizedError(
                 "a client that joined with a token holds only part of the cluster's state; back up "
                 "a member instead"
             )
+
+        # Clients and observers can serve the copy too, unless it includes members-only state.
         deadline = self._clock.now() + timeout
         group: MemberGroup | ClientGroup = await self._log.wait_joined(deadline)
         if any(number in self._parts.state_machines.members_only for number in numbers):
             group = await self._log.wait_member(deadline)
         if not stale:
             await group.barrier(deadline)
+
         state_machines = group.state_machines
-        if not state_machines.applied:
+        if state_machines.applied == 0:
             raise NoQuorumError(
                 f"this node has not received the cluster state yet: {group.reason()}"
             )
+        # The copy is only ever restored into a new epoch, whose terms start over.
         mark = SnapshotMark(
-            state_machines.applied, Term(1), state_machines.configuration, state_machines.time
+            index=state_machines.applied,
+            term=Term(1),
+            configuration=state_machines.configuration,
+            time=state_machines.time,
         )
         return state_machines.epoch, mark, state_machines.snapshot_only(numbers)
 
@@ -194,6 +207,8 @@ class EpochMonitor:
         group = await self._log.wait_member(deadline)
         await group.barrier(deadline)
         state_machines = group.state_machines
+
+        # The other members only leave a healthy epoch if a voter announces the next (`follow`).
         node_id = self._parts.local.node_id
         voters = all_voters(state_machines.configuration)
         if node_id not in voters:
@@ -207,6 +222,7 @@ class EpochMonitor:
         # There must be no `await` from here until `_end`, or the old epoch's group could apply
         # further entries to the replaced state.
         state_machines.replace(chunks)
+        # Log time must not run backward, either for the kept state or for the restored one.
         state_machines.time = max(state_machines.time, time)
         on_replaced()
 
@@ -215,6 +231,7 @@ class EpochMonitor:
             epoch = max(state_machines.epoch, after) + 1
             return await self._files.begin_epoch(epoch, state_machines)
 
+        # Wait until the old group is gone, or `wait_ready` would report that group's readiness.
         self._end(open_next)
         await self.ended.wait()
         try:

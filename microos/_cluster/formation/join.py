@@ -98,11 +98,16 @@ class ClusterFinder:
                 wrong.
         """
         settings = self._settings
-        seeds = ", ".join(self._settings.seeds)
+        seeds = ", ".join(settings.seeds)
+
+        # Some settings never let this node take part in a bootstrap.
         if not seeds and settings.raft.observer:
             return "waiting for the worker that owns the shared data directory"
         if settings.bootstrap == "join" or self.seeds.needs_expected_count:
             return f"waiting to join an existing cluster through the seeds {seeds}"
+
+        # This node is a seed if it advertises a seed's address, or has turned out to be reachable
+        # at one, which makes it an acceptor.
         is_seed = self._address in self.seeds.addresses()
         if self.bootstrapper is not None:
             acceptors = self.bootstrapper.census.acceptors
@@ -113,6 +118,7 @@ class ClusterFinder:
                     f"{settings.bootstrap_expect} at the seeds {seeds}, which reach "
                     f"{len(acceptors.nodes)} so far"
                 )
+
         if seeds_ok and not is_seed:
             return (
                 f"waiting for the seeds {seeds} to bootstrap a cluster; this node is not a seed, "
@@ -131,12 +137,15 @@ class ClusterFinder:
         from microos.raft.bootstrap import Bootstrap, single_node_cluster
         from microos.raft.seed_census import SeedCensus
 
+        # Without other seeds, there is nobody to agree with.
         if self._settings.bootstrap == "solo" or not self._settings.seeds:
             return single_node_cluster(self._node, self._runtime.entropy(16))
         if self._is_only_seed():
             log_event(self._runtime.observe, "warning", "bootstrap.single_node", seed=self._address)
             return single_node_cluster(self._node, self._runtime.entropy(16))
 
+        # A node that may only join runs the bootstrapper too. Its seed list is then empty, so it
+        # just waits until `_members_changed` finds a cluster.
         seeds = self._seed_list()
         self.bootstrapper = Bootstrapper(
             runtime=self._runtime,
@@ -155,6 +164,7 @@ class ClusterFinder:
             send=self._send,
             on_diagnostic=partial(self._on_diagnostic, on_disk),
         )
+
         self._transport.receivers[Channel.BOOTSTRAP] = self._receive
         self._members_changed()  # A member may have announced its cluster already.
         try:

@@ -82,6 +82,8 @@ async def recover(
         )
 
     state, skipped = replay_all(log, state_machines)
+
+    # The log only knows node IDs, so take the names from the saved member list.
     remembered = await files.remembered()
     members = remembered.members if remembered is not None else ()
     names = {member.node_id: member.name for member in members}
@@ -102,10 +104,11 @@ async def recover(
     if not confirmed:
         await log.wal.close()
         return report
+
     await save_files()  # The new epoch's snapshot refers to these files, so they come first.
     await log.wal.close()
     new_log = await files.begin_epoch(log.epoch + 1, state)
-    await new_log.wal.close()
+    await new_log.wal.close()  # The node opens it again when it is next started.
     return report
 
 
@@ -114,6 +117,8 @@ def replay_all(
 ) -> tuple[CompositeStateMachine, tuple[SkippedEntry, ...]]:
     """Apply every entry, and return the resulting state and the entries that were skipped."""
     skipped: dict[Index, SkippedEntry] = {}
+    # Each round replays the log from the snapshot, and either succeeds or finds one more entry to
+    # skip.
     while True:
         state = CompositeStateMachine(log.epoch, state_machines)
         state.restore(log.snapshot)
@@ -128,7 +133,7 @@ def replay_all(
                 # without that entry.
                 skipped[entry.index] = _skipped_entry(entry, error, state_machines)
                 break
-        else:
+        else:  # No entry has failed in this round.
             return state, tuple(skipped.values())
 
 

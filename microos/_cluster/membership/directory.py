@@ -36,9 +36,12 @@ class MemberDirectory:
         self._local = local
         self._clock = local.runtime.clock
         self._keys = keys
+
         self._callbacks: list[Callable[[], None]] = []
         self._notified_at = -inf
         self._is_notification_due = False
+        """Whether a throttled notification has been scheduled."""
+
         self.gossip = gossip
         self.address_book = gossip.address_book
         self.health = HealthAnnouncer(gossip, self._clock)
@@ -50,10 +53,12 @@ class MemberDirectory:
         )
         self.former = local.remembered.members if local.remembered is not None else ()
         """The member list saved by this node's previous run."""
+
         self.shutdown_started_at = inf
-        """When this node's shutdown began, on its own clock."""
+        """When this node's shutdown began, on its own clock, or infinity if it hasn't."""
         self.is_departing = False
         """Whether this node has passed the draining stage and must not rejoin the cluster."""
+
         gossip.on_change(self.changed)
 
     def all(self) -> tuple[GossipMember, ...]:

@@ -99,8 +99,12 @@ class GossipDriver:
         self._replay_guard = ReplayGuard(self.boot, self.runtime.entropy)
         self._on_change: list[Callable[[], None]] = []
         self._on_echo: list[Callable[[bytes, Address], None]] = []
+
         self._counter = 0
+        """The number of the last datagram sent, by which receivers detect replays."""
         self._next_credential_read = -inf
+        """The earliest time at which a datagram may cause the user credential to be reread."""
+
         self.members: tuple[GossipMember, ...] = self.core.members()
         """An immutable snapshot of every known member, as of the last turn."""
         self._gossiped = self.members
@@ -110,10 +114,14 @@ class GossipDriver:
         self._next_change = -inf
         """The earliest time for the next throttled change notification."""
         self._is_change_due = False
+        """Whether a throttled notification has been scheduled."""
+
         self._remember: MemberFile | None = None
         """The latest member file that has yet to be written."""
         self._remember_awake = trio.Event()
+
         self._nursery: trio.Nursery | None = None
+        """None unless `run` is active."""
         self._alarm = Alarm(self.runtime.clock, lambda: self.core.deadline, self.turn)
 
     def on_change(self, callback: Callable[[], None]) -> None:
@@ -168,7 +176,9 @@ class GossipDriver:
         except RemoteProtocolError:
             self._drop(source, "foreign")
             return
-        if self.keyring is None and self.user_credential is None:  # Only in the simulator.
+
+        if self.keyring is None and self.user_credential is None:
+            # Only simulated nodes have neither. Without authentication, replays can't be detected.
             self._packet(packet, source)
             return
 
@@ -178,6 +188,7 @@ class GossipDriver:
         if verdict.is_replay:
             self._drop(source, "replayed")
         if verdict.contact:
+            # The guard has a reply of its own to send, such as a challenge.
             self.send_datagram(verdict.contact, source, is_contact=True)
         for accepted, accepted_from in verdict.accepted:
             self._packet(accepted, accepted_from)
@@ -256,22 +267,24 @@ class GossipDriver:
 
         On a trusted node, these are the untrusted clients. On such a client, they are all others.
         """
-        before = self._reported
+        previous = self._reported
         self._reported = {}
         changes: list[object] = []
         for member in members:
-            old = before.get(member.node_id)
+            old = previous.get(member.node_id)
             if old is None or old.state is not member.state:
                 # `since` is a time on this node's clock, so the reported value is meaningless.
                 self._reported[member.node_id] = replace(member, since=self._clock.now())
                 changes += _transitions(old, member)
             else:
+                # The state is the same, so it keeps its start time. An unchanged member also keeps
+                # its object.
                 current = replace(member, since=old.since)
                 self._reported[member.node_id] = old if old == current else current
-        changes += [MemberReaped(node_id) for node_id in before if node_id not in self._reported]
+        changes += [MemberReaped(node_id) for node_id in previous if node_id not in self._reported]
 
         # Publish first, so that whoever handles an event finds the change in `members`.
-        if self._reported != before:
+        if self._reported != previous:
             self._gossiped = ()  # This makes `_publish` rebuild `members`.
             self.turn()
         for change in changes:
@@ -281,12 +294,17 @@ class GossipDriver:
         """Wake the core and carry out its effects."""
         if self._nursery is None:
             return  # Effects are buffered until the driver starts.
+
         self.core.wake(self._clock.now())
         effects = self.core.take()
-        self._alarm.moved()
+        self._alarm.moved()  # The core's deadline may have changed.
+
+        # Writing can block, so leave it to `_save_member_file`. Only the latest version matters.
         if effects.persist is not None:
             self._remember = effects.persist
             self._remember_awake.set()
+
+        # Publish before sending and reporting, which rely on the new members and their addresses.
         self._publish()
         for address, payload in effects.datagrams:
             self.send_datagram(payload, address)
@@ -306,6 +324,8 @@ class GossipDriver:
         members = self.core.members()
         if members is self._gossiped:
             return  # The core returns the same tuple until something changes.
+
+        # In a large cluster, each notification is expensive, so changes have to share one.
         if len(members) > MANY_MEMBERS:
             now = self._clock.now()
             if now < self._next_change:
@@ -313,6 +333,8 @@ class GossipDriver:
                 self._clock.call_at(self._next_change, self._publish_later)
                 return
             self._next_change = now + CHANGE_INTERVAL
+
+        # Merge in the members that don't gossip, and publish the result.
         self._gossiped = members
         if self._reported:
             members = tuple(sorted((*members, *self._reported.values()), key=attrgetter("node_id")))

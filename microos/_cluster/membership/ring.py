@@ -44,9 +44,11 @@ class RingOwnership:
         self._members = members
         self._log = log
         self._callbacks: list[Callable[[], None]] = []
+        self._data_checks: list[Callable[[tuple[ReplicaOwner, ...]], bool]] = []
         self.owner = ReplicaOwner(local.node_id, local.boot)
         """This process's identity as a replica owner."""
-        self._data_checks: list[Callable[[tuple[ReplicaOwner, ...]], bool]] = []
+
+        # Every node applies the ring's commands, but the proposer is only active on the leader.
         self.state_machine = OwnershipStateMachine(self._changed)
         self.proposer = OwnershipProposer(
             clock=local.runtime.clock,
@@ -57,6 +59,8 @@ class RingOwnership:
             submit=lambda command: log.execute(OwnershipStateMachine, command, timeout=TIMEOUT),
             observe=self.report_event,
         )
+
+        # The proposer plans again whenever a report arrives, or the members or the leader change.
         calls.serve_inline(REPORT, self.proposer.reported)
         members.on_change(self.proposer.notify)
         telemetry.subscribe(BecameLeader, lambda diagnostic: self.proposer.notify())

@@ -191,7 +191,10 @@ class RingMembership:
         }
 
     def _member_health(self, member: GossipMember) -> MemberHealth:
+        """Combine a member's gossip state and its announcements into the autopilot's view of it."""
         advert = self._advert(member)
+
+        # An announced departure overrides gossip, which considers the member alive until it exits.
         state: Literal["alive", "suspect", "dead", "stopped", "left"]
         if advert.departure == "leave" or self._is_revoked(member.node_id):
             state = "left"
@@ -201,6 +204,7 @@ class RingMembership:
             state = "stopped"
         else:
             state = STATES[member.state]
+
         return MemberHealth(
             state=state,
             since=member.since,
@@ -211,7 +215,7 @@ class RingMembership:
             cluster_version=advert.cluster_version,
             linked=self._membership.links.is_linked(member.node_id),
             draining=health_of(member).phase == "draining",
-            awaits_ring=advert.participate and not advert.in_sync_epoch,
+            awaits_ring=advert.participate and advert.in_sync_epoch == 0,
         )
 
     def table(self) -> RingMemberTable:
@@ -228,6 +232,8 @@ class RingMembership:
         members = [
             member for member in self._membership.members if not is_untrusted(member.node_id)
         ]
+
+        # First collect what each member's view needs to know about the others.
         live_incarnations: dict[tuple[str, Address], int] = {}
         # A process in a crash loop leaves dead members behind that share its name or address.
         deaths_by_name: Counter[str] = Counter()
@@ -237,6 +243,7 @@ class RingMembership:
                 live_incarnations[member.name, member.address] = member.incarnation
             elif member.state is MemberState.DEAD:
                 deaths_by_name[member.name] += 1
+                # A leaf needs no port of its own, so its address identifies nothing.
                 if not member.is_leaf:
                     deaths_by_address[member.address] += 1
 

@@ -195,6 +195,7 @@ class OwnershipProposer:
 
     async def _plan(self, planner: RingPlanner) -> bool:
         """Submit the planner's next command, and return whether there was one."""
+        # Give the planner the current ring and members, and let it decide.
         now = self.clock.now()
         planner.receive(self.state(), now)
         planner.receive(self.seen(), now)
@@ -204,12 +205,15 @@ class OwnershipProposer:
             self.observe(diagnostic)
         if effects.command is None:
             return False
+
         is_accepted = False
         # Errors can be ignored: if the command was committed anyway, the planner will observe the
         # updated ring state.
         with suppress(MicroosError):
             await self.submit(effects.command)
             is_accepted = True
+
+        # Tell the planner how its command has ended, and what the ring looks like now.
         now = self.clock.now()
         planner.receive(self.state(), now)
         planner.receive(RingCommandFinished(is_accepted), now)

@@ -124,14 +124,17 @@ class ClientRoster(TypedStateMachine[AnnounceClient, None, _RosterState]):
             name=command.name,
             address=command.address,
             state=MemberState.LEFT if command.has_left else MemberState.ALIVE,
+            # The log index grows with each announcement, as an incarnation number must.
             incarnation=Incarnation(stamp.index),
             labels={CLIENT: LEAF if command.is_leaf else ""},
             record=record,
             record_hash=u64(record) if record else 0,
             states=((STATE_RING, encode(ring)), (STATE_HEALTH, encode(health))),
+            # Each node fills in `since` from its own clock (`GossipDriver.report`).
             since=0.0,
             score=0,
         )
+
         self._put(session, member)
         events.append(RosterChanged())
 

@@ -56,7 +56,7 @@ class SeedResolver:
                 nursery.start_soon(self._keep_resolving, entry)
 
     async def _keep_resolving(self, entry: str) -> None:
-        """Look a name up repeatedly: with a backoff while this node is alone, and then slowly."""
+        """Look a name up again and again, until this node leaves the cluster."""
         runtime = self._local.runtime
         address = parse_address(entry)
         backoff = Seed(self._clock.now())
@@ -72,9 +72,12 @@ class SeedResolver:
             else:
                 self._update(entry, addresses[:SEEDS_MAX])
 
+            # A node that has company only checks now and then whether the seeds have moved. One
+            # that is alone retries sooner, with the backoff that gossip uses for dialing seeds.
             now = self._clock.now()
             alive = [member for member in self._members.all() if member.state is MemberState.ALIVE]
-            if self._local.cluster_id and len(alive) > 1:
+            has_peers = len(alive) > 1  # The list includes this node.
+            if self._local.cluster_id and has_peers:
                 backoff.reset(now)
                 delay = interval
             else:
@@ -122,6 +125,8 @@ class SeedResolver:
         if unresolved := self.resolution_problem():
             problems.append(unresolved)
 
+        # A rejection is always worth reporting, but a failure to connect isn't if the same seed has
+        # another address that works.
         spare = self._spare_addresses(missing)
         rejected = [address for address, attempt in missing.items() if attempt.is_rejection]
         failed = [
@@ -129,6 +134,7 @@ class SeedResolver:
             for address, attempt in missing.items()
             if not attempt.is_rejection and address not in spare
         ]
+
         if is_loopback(str(me)):
             causes = self._loopback_problems(me, failed)
             if causes:
@@ -179,11 +185,14 @@ class SeedResolver:
         return []
 
     def _problem(self, attempt: JoinOutcome, me: Address, name: str) -> str:
-        """Explain a failed join attempt, or return an empty string if there is nothing to fix."""
+        """Explain a failed join attempt, or return an empty string if there is nothing to fix.
+
+        `me` and `name` are this node's address and name.
+        """
         label = self._settings.cluster
         match attempt.outcome:
             case "ok" | "rejected:leave":
-                return ""
+                return ""  # A peer that is shutting down isn't a configuration problem.
             case "refused":
                 return "connection refused"
             case "reset" if self._settings.secret or uses_tokens(self._settings):

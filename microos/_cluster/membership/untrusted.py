@@ -78,16 +78,22 @@ class UntrustedClient:
         self._log = log
         self._seeds = seeds
         self._quorum_check = quorum_check
+
         self._table: dict[NodeId, tuple[int, GossipMember]] = {}
         """The members, each with its digest, as of the last poll."""
         self._changed = trio.Event()
+        """Wakes `run`, because the member table has changed."""
         self._announcing = trio.Lock()
         self._announced: AnnounceClient | None = None
+        """The announcement that the roster is known to hold, if any."""
         self._session: NodeSession | None = None
+        """The session that keeps this client alive in the roster."""
         self._has_left = False
         self._saved = keys.credentials
+        """The credentials as they were last written to the key store."""
         self._problem = ""
-        parts.members.on_change(lambda: self._changed.set())
+        """The last error that was logged."""
+        parts.members.on_change(lambda: self._changed.set())  # `run` keeps replacing the event.
 
     async def run(self) -> None:
         """Follow the member table, and announce this client whenever that is necessary."""
@@ -170,17 +176,19 @@ class UntrustedClient:
     async def _follow_members(self) -> None:
         """Long-poll one member after another for changes of the member table."""
         last_responder: NodeId | None = None
-        search_at = -inf
+        next_search_at = -inf
         while True:
-            # A member that was revoked or partitioned reports all others as dead, so don't keep
-            # relying on one that isn't streaming its state.
+            # A member that was revoked or partitioned reports all others as dead, so prefer
+            # the one that streams its state to us. Any other is only relied on until the next
+            # search is due.
             source = self._log.followed
-            if source is None and self._clock.now() < search_at:
+            if source is None and self._clock.now() < next_search_at:
                 source = last_responder
             if source is None:
                 source = await self._find_member()
-                search_at = self._clock.now() + TIMEOUT
+                next_search_at = self._clock.now() + TIMEOUT
 
+            # A successful poll does its own waiting, so only a failure needs a pause.
             last_responder = None
             if source is not None:
                 with suppress(MicroosError), self._log.until_following_another(source):
@@ -204,7 +212,10 @@ class UntrustedClient:
         )
 
     async def _find_member(self) -> NodeId | None:
-        """Dial all known members and seeds, and return the first member that accepts."""
+        """Dial all known members and seeds, and return the first member that accepts.
+
+        If none does, record why in `admission_error`, and return None.
+        """
         timeout = TIMEOUT * self._transport.links.timeouts.latency_factor
         accepted: list[NodeId] = []
         outcomes: dict[Address, str] = {}
@@ -213,11 +224,14 @@ class UntrustedClient:
             result = await self._transport.links.dial(address, None, timeout)
             outcomes[address] = result.outcome
             node_id = result.node_id
-            # Another client may be listening at the address of a former member.
+            # Another client may be listening at the address of a former member. Only a member's
+            # node ID is the same as that of its registered machine.
             if result.outcome == "ok" and node_id and registered_id(node_id) == node_id:
                 accepted.append(node_id)
                 nursery.cancel_scope.cancel()
 
+        # Shuffling spreads the clients over the members. The first success cancels the other dials,
+        # and staggering them means that most are never started.
         addresses = self._member_addresses()
         self._local.runtime.random("members").shuffle(addresses)
         async with trio.open_nursery() as nursery:

@@ -144,10 +144,12 @@ class HandoverTracker:
         Args:
             reason: Why the node stopped waiting early, as a key of `REMEDIES`. Empty if it didn't.
         """
-        at_risk = []
+        # One description for each handover that could have succeeded.
+        incomplete = []
         for name, backlog in self._current.items():
             if not backlog.is_at_risk:
                 continue
+
             if not backlog.has_recipient:
                 # Waiting couldn't have helped, as when the whole cluster stops, so it's no error.
                 log_event(
@@ -159,6 +161,7 @@ class HandoverTracker:
                     reason="no running node is available to receive the data",
                 )
                 continue
+
             cause = self._explain(reason)
             if backlog.obstacle:
                 cause += f": {backlog.obstacle}"
@@ -170,12 +173,13 @@ class HandoverTracker:
                 at_risk=backlog.description,
                 reason=cause,
             )
-            at_risk.append(f"{backlog.description} ({name}), because {cause}")
-        if not at_risk:
+            incomplete.append(f"{backlog.description} ({name}), because {cause}")
+
+        if not incomplete:
             return None
         return ShutdownError(
-            f"node {node_name!r} stopped without handing over {' and '.join(at_risk)}; this data "
-            f"has lost a replica and may be lost entirely; {REMEDIES[reason]}",
+            f"node {node_name!r} stopped without handing over {' and '.join(incomplete)}; this "
+            f"data has lost a replica and may be lost entirely; {REMEDIES[reason]}",
             reason=reason,
         )
 

@@ -68,18 +68,26 @@ class ShutdownSequence:
         self._members = members
         self._quorum_check = quorum_check
         self._vote = VoteHandover(local, members, log, quorum_check)
+
+        # The steps that the features have registered.
         self._on_coordinate: list[Callable[[], Awaitable[None]]] = []
         self._on_stop: list[Callable[[float], Awaitable[None]]] = []
         self._on_drained: list[Callable[[float], Awaitable[None]]] = []
         self._on_leave: list[Callable[[], Awaitable[None]]] = []
         self._savers: dict[str, Callable[[], Awaitable[bool]]] = {}
         self._backlogs: dict[str, Callable[[], HandoverBacklog | None]] = {}
+
+        # The progress of the shutdown.
         self._is_acknowledged = False
+        """Whether any member has acknowledged the gossip about this node's departure."""
         self._is_spread = trio.Event()
+        """Set when gossip has finished announcing the departure."""
         self._lock = trio.Lock()
         self._has_left = False
         self._drain_scope = trio.CancelScope()
         self._aborted_at = inf
+        """When `abort` was first called, or infinity if it hasn't been."""
+
         self.leases = LeaseTracker(local.runtime, local.settings, quorum_check)
         self.leave_confirmed = trio.Event()
         """Set once `microos leave` has its response, after which the process should exit."""
@@ -93,6 +101,7 @@ class ShutdownSequence:
         """Durably writes a file to the data directory, or None if this process has none."""
         if local.settings.data_dir is not None:
             self.write_file = partial(replace_file, local.runtime.disk)
+
         telemetry.subscribe(LeaveCompleted, self._on_leave_completed)
 
     def on_coordinate(self, task: Callable[[], Awaitable[None]]) -> None:
@@ -213,8 +222,13 @@ class ShutdownSequence:
         self.error = self.error or error
 
     async def _wait_for_vote(self) -> str:
-        """Poll the vote's handover, and return why the wait was cut short, or an empty string."""
+        """Wait until the Raft group no longer needs this node's vote.
+
+        Returns:
+            An empty string, or why the wait was cut short: `aborted`, `timeout` or `stalled`.
+        """
         clock = self._clock
+
         # Allow enough time for one Raft configuration change, even if the shutdown was aborted or
         # timed out.
         minimum_wait = self._settings.raft.election_timeout_max
@@ -229,6 +243,7 @@ class ShutdownSequence:
                 return "aborted"
             if clock.now() > timeout_at:
                 return "timeout"
+            # This deadline moves for as long as the other nodes make progress.
             if clock.now() > self._vote.deadline:
                 return "stalled"
             await clock.sleep_until(clock.now() + POLL_INTERVAL)
@@ -245,20 +260,25 @@ class ShutdownSequence:
         if self._aborted_at < inf:
             self._drain_scope.cancel()
 
+        # Announce the shutdown, so that calls and ring slots start moving to other nodes.
         self._members.health.enter("draining")
         self._members.adverts.end()
+
+        # Wait for application code, and then for the data, to which that code may have added.
+        # Finally, save whatever no other node has taken.
         handovers = HandoverTracker(self._backlogs, settings, self._emit, started_at)
-        reason = "aborted"  # It only stays so if `abort` cancels the scope.
+        give_up_reason = "aborted"  # It only stays so if `abort` cancels the scope.
         with self._drain_scope:
             await self._wait_for_work(handovers, started_at + settings.grace_period)
             self._members.adverts.set_stage("drained")
-            reason = await self._wait_for_data(handovers)
+            give_up_reason = await self._wait_for_data(handovers)
             for name, save in self._savers.items():
                 if await save():
                     handovers.discard(name)
-        if reason == "aborted":
+
+        if give_up_reason == "aborted":
             handovers.poll(self._clock.now())  # The last poll is out of date, if there was one.
-        self.error = handovers.conclude(self._name, reason)
+        self.error = handovers.conclude(self._name, give_up_reason)
 
     async def _wait_for_work(self, handovers: HandoverTracker, deadline: float) -> None:
         """Run `_end_work`, while tracking the progress that the handovers make meanwhile."""

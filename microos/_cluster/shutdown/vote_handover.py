@@ -56,12 +56,15 @@ class VoteHandover:
         self._members = members
         self._log = log
         self._quorum_check = quorum_check
+
+        # The rest is filled in by `begin` and `poll`.
         self._is_permanent = False
         self._applied = 0
         """The last entry that this node had applied when it announced its departure."""
         self._pongs: dict[NodeId, QuorumPong] = {}
         """The responses to the latest round of pings."""
         self._departed: set[NodeId] = set()
+        """The nodes that have responded to a ping by saying that they are departing too."""
         self._caught_up: dict[NodeId, tuple[int, int]] = {}
         """The furthest `QuorumPong.progress` of each node, capped at `_applied`."""
         self._advanced_at = 0.0
@@ -131,26 +134,31 @@ class VoteHandover:
         if not self._is_needed():
             # The leader must know of the departure, or it could promote this node as it exits.
             return not any(pong.counts_on_sender for pong in self._pongs.values())
+
         configuration = self._log.configuration
         staying = self._staying()
         if not staying:
+            # Nobody can take over, so only a node that leaves permanently has a reason to wait.
             # A member that appears dead may only be partitioned, and could never elect a leader
             # without this node's vote.
             return not (self._is_permanent and self._may_any_return())
         if self._is_permanent:
             return False  # Wait to be removed from the voters.
         if self._has_majority():
-            return not self._leads()
+            return not self._leads()  # The others can do without our vote, but need a leader.
         if configuration.outgoing:
             return False  # The voters are being changed right now.
-        # A voter that will restart with its data intact may only be replaced by a node with
-        # persistent storage.
+
+        # This node's exit would cost the group its majority. Waiting only helps if enough spare
+        # nodes can be promoted. A voter that will restart with its data intact may only be replaced
+        # by a node with persistent storage, which an unknown `durable` doesn't rule out.
         spares = [
             node_id
             for node_id, health in staying.items()
             if health.durable is not False and not is_voter(configuration, node_id)
         ]
-        can_restore_majority = failure_tolerance(configuration, staying) + len(spares) >= 0
+        voters_lacking = -failure_tolerance(configuration, staying)
+        can_restore_majority = len(spares) >= voters_lacking
         return not (spares and can_restore_majority)
 
     def backlog(self) -> HandoverBacklog | None:
@@ -167,8 +175,11 @@ class VoteHandover:
         """Log a warning if this node's exit leaves the running nodes without a quorum."""
         running = [node_id for node_id, pong in self._pongs.items() if not pong.is_stopping]
         configuration = self._log.configuration
-        if not running or not self._is_needed() or self._has_majority():
+        if not running:
+            return  # We know of no node that keeps running, and would miss the quorum.
+        if not self._is_needed() or self._has_majority():
             return
+
         names = names_of(self._members.all())
         stopped = [
             names.get(node_id, node_id)

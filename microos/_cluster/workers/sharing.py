@@ -111,12 +111,15 @@ class DirectorySharing:
 
     def _start_observer(self, own: Kernel) -> None:
         """Prepare a worker that doesn't hold the directory, but may take it over later."""
-        own.readiness.member = None
+        own.readiness.member = None  # A sibling runs the directory's member.
         if self.member_settings.data_dir is not None:
+            # An observer has no data directory of its own, so it saves its keys in the shared one.
             own.shutdown.write_file = self._siblings.write_file
         if not self.member_settings.seeds:
+            # The directory's member is the only voter, and this worker would restart it.
             own.quorum_check.restarts_voter = True
 
+        # A single port is reserved for the member, which leaves this worker with a random one.
         bind, _ = port_ranges(self.member_settings)
         has_single_port = bind.first != 0 and bind.first == bind.last
         if has_single_port and not is_loopback(str(own.local.address)):
@@ -131,6 +134,7 @@ class DirectorySharing:
                     "worker"
                 ),
             )
+
         own.tasks.spawn(partial(self._take_over, own))
 
     async def _other_workers(self) -> list[NodeId]:
@@ -149,18 +153,22 @@ class DirectorySharing:
             while not self._siblings.is_directory_free():
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
             if own.members.adverts.own.stage == "frozen":
-                return  # This worker needs the log no longer.
+                return  # This worker has saved its keys, and needs the log no longer.
+
             try:
                 if await self._is_directory_retired(own):
                     return
+                # This returns immediately if a sibling wins the lock, and we go back to waiting.
                 await self._hold_directory(own)
             except (MicroosError, OSError) as error:
-                # Propagate errors that `open` must report, such as a cluster label mismatch or an
-                # incomplete handover.
+                # Two kinds of errors propagate: those that keep a starting worker from ever
+                # becoming ready, such as a cluster label mismatch, and an incomplete handover.
                 is_disk_failing = isinstance(error, StorageError) and error.reason == "failed"
                 is_fatal = not own.readiness.is_ready and not is_disk_failing
                 if is_fatal or isinstance(error, ShutdownError):
                     raise
+
+                # Anything else may pass, so keep trying, and log each problem once.
                 if str(error) != last_problem:
                     last_problem = str(error)
                     log_event(
@@ -224,7 +232,12 @@ class DirectorySharing:
                 await disk.close()
 
     async def _connect_member(self, own: Kernel, member: Kernel) -> None:
-        """Keep the newly started member connected to all workers, until cancelled."""
+        """Keep the newly started member connected to all workers, until cancelled.
+
+        Args:
+            own: The application's node in this process.
+            member: The directory's member, which this process now runs as a second node.
+        """
         log_event(
             own.telemetry.emit,
             "info",
@@ -232,10 +245,13 @@ class DirectorySharing:
             directory=str(self._siblings.directory),
             name=member.name,
         )
-        member.members.update_seeds([own.local.address], [])
+
+        member.members.update_seeds([own.local.address], removed=[])
+        # The application's host only watches `own`, so the member's fate is passed on to it.
         member.tasks.spawn(partial(_pass_on_failure, member, own))
         member.tasks.spawn(partial(self._pass_on_departure, member, own))
         own.readiness.member = member.readiness
+
         try:
             # If publishing the addresses fails, the member can still dial the other workers.
             with suppress(OSError):
@@ -244,6 +260,7 @@ class DirectorySharing:
             await self._follow_siblings(member)
         finally:
             own.readiness.member = None
+            # The member is about to stop, and must know whether a sibling will restart it.
             await self._check_for_successor(member)
 
     async def _pass_on_departure(self, member: Kernel, own: Kernel) -> None:
@@ -266,18 +283,21 @@ class DirectorySharing:
         while True:
             changed = trio.Event()
             # A worker that starts later causes a change by joining, so a lone one needn't poll.
-            delay = inf
+            poll_delay = inf
             try:
                 live, ended = await self._read_or_fail(node)
                 self._record_siblings(node, live)
                 seeds = _replace_seeds(node, seeds, live)
                 if is_member and (ended or len(live) > 1):
-                    delay = EXIT_POLL_INTERVAL
+                    # Nothing signals that a file lock was released, so the member has to poll.
+                    poll_delay = EXIT_POLL_INTERVAL
                     await self._clean_up(node, ended)
             except OSError:
-                delay = RETRY_DELAY
+                poll_delay = RETRY_DELAY
+
+            # The first wait limits the rate of reads. The second ends at a change or the next poll.
             await clock.sleep_until(clock.now() + REFRESH_INTERVAL)
-            with clock.timeout_at(clock.now() + delay):
+            with clock.timeout_at(clock.now() + poll_delay):
                 await changed.wait()
 
     def _record_siblings(self, node: Kernel, live: Sequence[WorkerRegistration]) -> None:
@@ -290,24 +310,28 @@ class DirectorySharing:
     async def _clean_up(
         self, member: Kernel, ended: Mapping[Path, WorkerRegistration | None]
     ) -> None:
-        """Close exited workers' sessions, and remove the registrations that need nothing more."""
-        unclosed: set[BootId] = set()
+        """Close exited workers' sessions, and remove the registrations that need nothing more.
+
+        Args:
+            ended: The exited workers' registrations by path. An unreadable one is None.
+        """
+        unclosed_boots: set[BootId] = set()
         for sibling in ended.values():
             # Closing the sessions of code that still runs would give its locks a second owner.
             if sibling is not None and not sibling.may_still_run:
-                unclosed.update(sibling.boots)
-        if unclosed:
+                unclosed_boots.update(sibling.boots)
+        if unclosed_boots:
             with suppress(MicroosError):  # The next round tries again.
-                await member.log.close_sessions(unclosed, timeout=CLOSE_TIMEOUT)
-                unclosed = set()
+                await member.log.close_sessions(unclosed_boots, timeout=CLOSE_TIMEOUT)
+                unclosed_boots = set()
 
         # A registration is the only record of what remains to be done, so it is removed last.
         for path, sibling in ended.items():
             if sibling is not None:
                 if sibling.is_observer and not await _retire(member, sibling.node_id):
-                    continue
-                if sibling.may_still_run or unclosed.intersection(sibling.boots):
-                    continue
+                    continue  # It hasn't been removed from the cluster yet.
+                if sibling.may_still_run or unclosed_boots.intersection(sibling.boots):
+                    continue  # Its sessions are still open.
             await self._siblings.remove(path)
 
     async def prepare_stop(self, own: Kernel) -> None:
@@ -337,22 +361,25 @@ class DirectorySharing:
         clock = own.runtime.clock
         owns_keys = own.settings.ring.participate and not own.settings.client
         if siblings.parent is None or not owns_keys:
-            return
+            return  # There is no server to start a replacement, or nothing to hand over.
 
         started_at = clock.now()
         timeout = max(own.settings.shutdown.stall_timeout, REPLACEMENT_STARTUP)
         # The application server only spawns a replacement after a worker has exited, so the last
         # remaining worker must not wait for one.
         will_be_replaced = len(self._contemporaries) > 1 and siblings.is_being_recycled()
+
         with suppress(OSError):  # Without the registrations, there is nobody to wait for.
+            # A node that isn't working can't hand anything over.
             while own.readiness.is_ready and not own.readiness.failed.is_set():
                 waited = clock.now() - started_at
                 if waited >= timeout:
                     return
                 is_expected = will_be_replaced and waited < REPLACEMENT_STARTUP
-                if await siblings.try_to_stop(
+                may_stop = await siblings.try_to_stop(
                     _key_recipients(own), expects_replacement=is_expected
-                ):
+                )
+                if may_stop:
                     return
                 await clock.sleep_until(clock.now() + POLL_INTERVAL)
 
@@ -385,9 +412,13 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
 
     The ring normally waits for an operator if most owners of a key are dead, because an unreachable
     node may return. Here, the released file lock proves that the worker has exited.
+
+    Each call takes at most one step, so call this function again until it returns True.
     """
     if not member.readiness.is_ready or member.ring.is_restoring:
-        return False
+        return False  # The ring that this member knows isn't final yet.
+
+    # First, gossip must consider the worker gone.
     states = {each.node_id: each.state for each in member.members.all()}
     state = states.get(node_id)
     if state is MemberState.ALIVE:
@@ -397,16 +428,18 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
         member.members.forget(node_id)  # Announce that it has left, and check again next time.
         return False
 
+    # Then it must be out of the ring.
     _, ring_state = member.ring.current()
     owners = tuple(
         owner
         for owner in ring_state.owners()
         if owner.node_id == node_id and owner not in ring_state.decommissioned
     )
-    # After a full cluster restart, the worker is no longer in the gossip member table.
+    # The leader removes an owner that has left. After a full cluster restart, however, the worker
+    # is no longer in the gossip member table, so we have to do that ourselves.
     if owners and state is None:
         with suppress(MicroosError):
             await member.log.execute(
                 OwnershipStateMachine, DecommissionOwners(owners), timeout=RETRY_DELAY
             )
-    return not owners
+    return not owners  # If we have just removed any, the next call confirms it.

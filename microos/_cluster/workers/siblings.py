@@ -119,6 +119,7 @@ class SiblingRegistry(WorkerRegistry):
             secrets=_digests(settings),
             services=tuple(sorted(services)),
         )
+
         if settings.data_dir is not None:
             siblings = cls(settings.data_dir.absolute(), own, parent)
             try:
@@ -129,9 +130,11 @@ class SiblingRegistry(WorkerRegistry):
                 # descriptive error.
                 return None, await SystemDisk.acquire(settings.data_dir)
 
-        # If seeds are configured, workers only need to coordinate when they share fixed ports.
+        # Without `data_dir`, only the workers of an application server share a directory. If seeds
+        # are configured, even they only need to coordinate when they share fixed ports.
         bind, _ = port_ranges(settings)
-        if parent is None or (settings.seeds and not bind.first):
+        has_fixed_ports = bind.first != 0
+        if parent is None or (settings.seeds and not has_fixed_ports):
             return None, None
         try:
             return await cls._enter_temporary(parent, own, settings)
@@ -160,14 +163,19 @@ class SiblingRegistry(WorkerRegistry):
         # No process can register while we hold the folder lock, so a locked data directory without
         # a live registration must belong to a daemon rather than to a worker that is starting up.
         disk = None
+
+        # A cancellation halfway through would leave locks held that nobody releases.
         with trio.CancelScope(shield=True):
             folder = await _in_thread(self._lock_folder)
             try:
                 live, _ = await _in_thread(self._read)
                 for other in live:
                     self._check(other)
+
                 disk = await self._acquire_unless_shared(has_siblings=bool(live))
                 await _in_thread(self._register)
+
+                # Syncing the registration doubles as a test of the disk.
                 if disk is not None and live and not await _in_thread(self._sync):
                     # This worker would take over from a sibling, but the disk is failing.
                     # Failing to open would make the server stop its other workers too. As an
@@ -257,6 +265,8 @@ class SiblingRegistry(WorkerRegistry):
 
     def _lock_folder(self, *, create: bool = True) -> _UninheritedFile:
         """Wait for the lock on the registrations' folder. Closing the result releases it."""
+        # A lock on a folder that has since been removed excludes nobody, so start over until the
+        # locked folder is the one at the path.
         while True:
             try:
                 if create:
@@ -267,6 +277,7 @@ class SiblingRegistry(WorkerRegistry):
                 if create and self._is_temporary:
                     continue  # The last worker to exit has just removed the directory.
                 raise
+
             try:
                 fcntl.flock(folder.number, fcntl.LOCK_EX)
                 # The last worker to exit may have removed the directory while we were waiting for

@@ -246,15 +246,22 @@ class AsyncioFrontEnd(FrontEnd):
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
-        """Return an async function that runs `function` in the application's event loop."""
+        """Return an async function that runs `function` in the application's event loop.
+
+        The result is called in the node's thread. The keyword arguments belong to the interface of
+        all front ends, and make no difference to this one.
+        """
 
         async def run(*arguments: Any) -> Any:
+            # Application code must only see the node's handles through their proxies.
             wrapped = [self.wrap(each) if isinstance(each, Handle) else each for each in arguments]
             call = _AsyncioCall(self.loop, partial(function, *wrapped), self._portal)
+
             if current_activity.get() is None:
                 self._mailbox.post(call.start)
             else:  # Work under a lease, such as a task, favors throughput over latency.
                 await self._mailbox.post_batched(call.start)
+
             try:
                 await call.ended.wait()
             except trio.Cancelled:
@@ -311,11 +318,16 @@ class _AsyncioCall:
         self._context = copy_context()
         self._task: asyncio.Task[Any] | None = None
         self.ended = trio.Event()
+        """Set in the node's thread once the function has ended, or will never start."""
+
+        # Work under a lease is registered with its activity, along with any executor jobs that it
+        # starts, so that the node knows when all of it has really ended.
         self._activity = current_activity.get()
         self._jobs: ExecutorJobs | None = None
         if self._activity is not None:
             self._activity.submit(self)
             self._jobs = ExecutorJobs(self._activity)
+
         self._is_cancelled_by_node = False
         self._is_cancelled_by_application = False
 
@@ -418,11 +430,13 @@ class AsyncioBlock(HeldBlock):
     """Whether we have cancelled the application's task, because the context manager exited."""
 
     async def __aenter__(self) -> Any:
+        """Enter the context manager in the node's thread, and return its value."""
         loop = asyncio.get_running_loop()
         task = asyncio.current_task()
         assert task is not None
         self._task = task
         self._process = forks.process
+        # `__aexit__` needs this count to tell our own cancellation from anyone else's.
         self._earlier_cancellations = task.cancelling()
         self._entered: asyncio.Future[Any] = loop.create_future()
         self._ended: asyncio.Future[None] = loop.create_future()
@@ -441,9 +455,12 @@ class AsyncioBlock(HeldBlock):
             self._held.cancel()
             await _wait_shielded(self._ended)
             raise
+
+        # From now on, `_on_ended` interrupts the block. If the context manager has exited before
+        # this task resumed, it is too late for that, so raise its exception here.
         self._is_in_block = True
         if self._ended.done():
-            self._held.result()  # The context manager exited before this task resumed.
+            self._held.result()
         return self._convert(value)
 
     def _on_entered(self, value: Any, end: Callable[[], None]) -> None:
@@ -469,27 +486,31 @@ class AsyncioBlock(HeldBlock):
         super()._begin_exit(error)
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """Exit the context manager in the node's thread, and decide which exception to raise."""
         if self._process != forks.process:
             return  # This is a forked child, and the node's thread only exists in the parent.
+
+        # Wait for the exit even if this task is cancelled meanwhile, and raise that cancellation
+        # afterward. A late cancellation calls `abort`, to hurry the exit along.
         self._begin_exit(error)
         abort = None if self._abort is None else partial(self._abort, self._value)
         cancellation = await _wait_shielded(self._ended, abort)
 
         # If nobody but `_on_ended` has cancelled the block, its `CancelledError` only stands in for
         # the context manager's exception.
-        own_error = error
+        block_error = error
         if self._was_interrupted:
             is_only_cause = self._task.uncancel() <= self._earlier_cancellations
             if is_only_cause and isinstance(error, asyncio.CancelledError):
-                own_error = None
+                block_error = None
 
         # The application's exceptions take precedence over that of the context manager.
-        if own_error is not None:
-            attach_failure_note(self._held, own_error)
+        if block_error is not None:
+            attach_failure_note(self._held, block_error)
         elif cancellation is not None:
             attach_failure_note(self._held, cancellation)
         else:
-            self._held.result()
+            self._held.result()  # This raises the context manager's exception, if it has one.
         if cancellation is not None:
             raise cancellation
 
@@ -580,6 +601,7 @@ class _IteratorFrontEnd(AsyncioFrontEnd):
         is_sent = False
         try:
             while True:
+                # Send our own request only if no cancelled read has left one behind.
                 if self._pending is None:
                     is_sent = True
                     self._pending = self._front_end.send(coroutine)

@@ -50,6 +50,7 @@ class StateOrigin:
         if notice == self._notice:
             return False
         self._notice = notice
+
         is_same_cluster = notice.cluster == self.cluster
         is_later_epoch = is_same_cluster and notice.epoch > state_machines.epoch
         if is_later_epoch:
@@ -58,10 +59,14 @@ class StateOrigin:
             reason = "the voters have lost committed entries, as when a volume snapshot is restored"
         else:
             reason = "the members have formed a new cluster"
-        # A later epoch reuses no numbers, and it must leave the in-memory store intact.
+
+        # A new `history` makes the features discard what they have derived from the old state. A
+        # later epoch doesn't count as one, because it reuses no session IDs or revisions, and it
+        # must leave the in-memory store intact.
         if not is_later_epoch:
             self._registry.history += 1
             self._registry.forked_at = pack_position(notice.epoch, notice.forked_at)
+
         log_event(
             self._telemetry.emit,
             "warning",

@@ -22,6 +22,9 @@ async def retry_while_full(
 ) -> T:
     """Return the result of `work`, retrying for as long as the disk is full.
 
+    Args:
+        on_diagnostic: Called at the first failure, and again when a retry has succeeded.
+
     Raises:
         StorageError: If `work` fails for any reason other than a full disk.
     """

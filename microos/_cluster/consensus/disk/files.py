@@ -133,6 +133,8 @@ class NodeFiles:
         identity = self.identity
         if not identity.cluster:
             return None
+
+        # The identity names the cluster, but only the cluster file knows its initial voters.
         data = await read_small(self._disk, CLUSTER_FILE)
         cluster = InitialCluster(id=identity.cluster, epoch=identity.epoch)
         if data is not None:
@@ -140,10 +142,11 @@ class NodeFiles:
             # The epochs only differ if `join` was interrupted before it saved the identity.
             if saved.epoch == identity.epoch:
                 cluster = saved
+
         try:
             return await self._open_log(cluster)
         except CorruptionError as error:
-            number = await quarantine(self._disk)
+            quarantine_number = await quarantine(self._disk)
             # The old ID may have cast votes and acknowledged entries that are now lost, so the
             # group must never hear from it again.
             self.identity = _new_identity(
@@ -152,7 +155,11 @@ class NodeFiles:
             await save_identity(self._disk, self.identity)
             self.quarantined = str(error)
             log_event(
-                self._runtime.observe, "error", "node.quarantined", number=number, reason=str(error)
+                self._runtime.observe,
+                "error",
+                "node.quarantined",
+                number=quarantine_number,
+                reason=str(error),
             )
             return await self._open_log(cluster)
 
@@ -198,27 +205,37 @@ class NodeFiles:
         return await self.join(InitialCluster(self.identity.cluster, epoch, voters))
 
     async def _open_log(self, cluster: InitialCluster) -> OpenLog:
-        """Open the log, seeding it with a snapshot if this node is one of the initial voters."""
+        """Open the log, seeding a new one with a snapshot if this node is an initial voter."""
         # Every node has these files, but a client has no log and needn't load the code for one.
         from microos._storage.wal import WriteAheadLog, archive_older_epoch
         from microos.raft.log import RaftLog
 
-        if cluster.epoch > 1:
+        is_later_epoch = cluster.epoch > 1  # The cluster has been recovered or restored.
+        if is_later_epoch:
             await archive_older_epoch(self._disk, self.identity)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
+
         mark = loaded.mark
         hard_state = loaded.hard_state
         snapshot: tuple[bytes, ...] = ()
         if mark is not None:
             snapshot = await read_snapshot(self._disk, mark)
         elif self.identity.node_id in cluster.voters:
+            # This log is new. All initial voters start from the same snapshot, without a leader.
             mark, snapshot = await self._first_state(cluster)
-            hard_state = HardState(Term(1), NodeId(""), mark.index)
+            hard_state = HardState(term=Term(1), vote=NodeId(""), commit=mark.index)
             await self._begin(wal, hard_state, mark, snapshot)
-            if cluster.epoch > 1:
+            if is_later_epoch:
+                # The log now has its own copy of the state that `begin_epoch` saved.
                 with wrap_os_errors(FIRST_STATE):
                     await self._disk.remove(FIRST_STATE)
-        return OpenLog(cluster.epoch, wal, RaftLog(loaded.entries, mark), hard_state, snapshot)
+        return OpenLog(
+            epoch=cluster.epoch,
+            wal=wal,
+            log=RaftLog(loaded.entries, mark),
+            hard_state=hard_state,
+            snapshot=snapshot,
+        )
 
     async def _begin(
         self, wal: WriteAheadLog, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]

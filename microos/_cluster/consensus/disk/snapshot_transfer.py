@@ -251,25 +251,30 @@ class SnapshotTransfers:
         """Append a piece if it is the next one, and tell the sender how much has arrived."""
         incoming = self._incoming
         if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
-            if piece.offset:  # This node has restarted or changed leaders since the offer.
+            # The transfer is unknown. If it is already under way, this node has restarted or
+            # changed leaders since the offer, so the sender has to start over.
+            if piece.offset != 0:
                 self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, FAILED)))
             return
+
         if piece.offset != len(incoming.data):
-            # A piece or an acknowledgement was lost with its connection.
+            # A piece or an acknowledgement was lost with its connection, so say where to resume.
             ack = SnapshotAck(piece.transfer, len(incoming.data))
             self._send(sender, Channel.SNAPSHOT, encode(ack))
             return
+
         if len(incoming.data) + len(piece.data) > incoming.offer.size:
             self._incoming = None
             raise RemoteProtocolError(
                 f"the snapshot exceeds its announced size of {incoming.offer.size} bytes"
             )
+
         incoming.data += piece.data
-        size = len(incoming.data)
-        if size == incoming.offer.size:
+        acknowledged = len(incoming.data)
+        if acknowledged == incoming.offer.size:
             self._incoming = None
-            size = self._finish(incoming)
-        self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, size)))
+            acknowledged = self._finish(incoming)  # `FAILED`, if the snapshot is corrupt.
+        self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, acknowledged)))
 
     def _finish(self, incoming: _IncomingTransfer) -> int:
         """Verify and deliver the snapshot. Return the size to acknowledge, or `FAILED`."""

@@ -51,6 +51,7 @@ class RaftSnapshots:
         self._wal = wal
         self._state_machines = state_machines
         self._save_files = save_files
+
         self._mark = raft.log.mark
         """The position of the newest snapshot on disk."""
         self._restoring: dict[SnapshotMark, tuple[bytes, ...]] = {}
@@ -58,16 +59,19 @@ class RaftSnapshots:
         self._snapshotting = False
         self._unreleased_bytes = 0
         """Bytes of log that have been compacted since free memory was last returned to the OS."""
+
+        # These two are set by `attach`.
         self._nursery: trio.Nursery
         self._schedule_turn: Callable[[], None]
+
         self.compaction: SnapshotMark | None = None
         """The position of a newly written snapshot, up to which the next turn compacts the log."""
         self.readers: dict[object, Callable[[], Index]] = {}
         """For each state stream, a function that returns the next entry that it needs."""
-        since_mark = Index(self._mark.index + 1 if self._mark else 1)
-        self.bytes_since_mark = sum(
-            map(entry_size, raft.log.slice(since_mark, state_machines.applied))
-        )
+        first_uncovered = Index(self._mark.index + 1 if self._mark else 1)
+        uncovered_entries = raft.log.slice(first_uncovered, state_machines.applied)
+        self.bytes_since_mark = sum(map(entry_size, uncovered_entries))
+        """The total size of the applied entries that the newest snapshot doesn't cover."""
 
     def attach(self, nursery: trio.Nursery, schedule_turn: Callable[[], None]) -> None:
         """Set the nursery for snapshot tasks, and the callback that schedules a driver turn."""
@@ -108,29 +112,36 @@ class RaftSnapshots:
     async def _write_snapshot(self) -> None:
         """Write a snapshot of the current state, then discard the log entries that it covers."""
         applied = self._state_machines.applied
-        size = self.bytes_since_mark
+        covered_bytes = self.bytes_since_mark
         term = self._raft.log.term(applied)
         if term is None or self._raft.log.pending is not None:
             return  # A received snapshot is about to replace the log and the state.
         mark = SnapshotMark(
             applied, term, self._state_machines.configuration, self._state_machines.time
         )
+
         # Capture the state before the first `await`, while it still matches `mark`. The order of
-        # the following writes is what makes a crash at any point safe.
+        # the following writes is what makes a crash at any point safe: nothing is referred to
+        # before it is on disk, and nothing is deleted before its replacement is.
         state = self._state_machines.snapshot_lazily()
         if self._save_files is not None:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)
         await self._wal.compact(mark)
-        self._unreleased_bytes += size
+
+        self._unreleased_bytes += covered_bytes
         if self._unreleased_bytes > RELEASE_MEMORY_ABOVE:
             self._unreleased_bytes = 0
             release_free_memory()
         await drop_older(self._runtime.disk, mark)
-        self.bytes_since_mark = max(0, self.bytes_since_mark - size)
+
+        # Entries that were applied during the writes count toward the next snapshot. The result
+        # would be negative if `add_received` has reset the count meanwhile.
+        self.bytes_since_mark = max(0, self.bytes_since_mark - covered_bytes)
         # A newer snapshot may have arrived from the leader in the meantime.
         if self._mark is None or self._mark.index < mark.index:
-            self._mark = self.compaction = mark
+            self._mark = mark
+            self.compaction = mark
             self._schedule_turn()
 
     def compact(self) -> None:

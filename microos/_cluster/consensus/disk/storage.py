@@ -57,15 +57,22 @@ class RaftStorage:
         self._settings = settings
         self._observe = runtime.observe
         self._wal = wal
+        self._on_status = on_status
+
         self._failures = 0
         """How many writes in a row have failed, other than for lack of space."""
-        self._on_status = on_status
         self._writing: list[PersistBatch] = []
+        """The batches that `write_queued` has taken from `unwritten`, and is writing now."""
         self._writing_since: float | None = None
+        """When the running log write began, or None if there is none."""
         self._latencies: deque[tuple[float, float]] = deque(maxlen=LATENCY_SAMPLES)
         """When each of the latest log writes ended, and how long it took."""
+
         self.unwritten: list[PersistBatch] = []
-        self.snapshots = RaftSnapshots(runtime, settings, raft, wal, state_machines, save_files)
+        """The batches that are waiting for the next write, oldest first."""
+        self.snapshots = RaftSnapshots(
+            runtime, settings, raft, wal, state_machines, save_files=save_files
+        )
         self.status: StorageStatus = "ok"
         self.failure = ""
         """Why `status` isn't `ok`."""
@@ -123,11 +130,15 @@ class RaftStorage:
         Raises:
             CorruptionError: If the log is beyond repair, so don't call this method again.
         """
-        batches = self._writing = self.unwritten
+        # Take the whole queue. Batches that arrive during the write wait for the next call.
+        batches = self.unwritten
         self.unwritten = []
+        self._writing = batches
+
         try:
-            if self._failures:
-                await self._wal.repair()
+            if self._failures > 0:
+                await self._wal.repair()  # The failed write may have left partial data behind.
+            # A received snapshot must be on disk before the log refers to it.
             for batch in batches:
                 if batch.snapshot is not None:
                     await self.snapshots.write_received(batch.snapshot)
@@ -140,6 +151,7 @@ class RaftStorage:
             self.unwritten = batches + self.unwritten
             await self._pause_after(error)
             return ()
+
         self._failures = 0
         self.set_status("ok")
         self._writing = []

@@ -60,9 +60,11 @@ class ClientProjections:
         self._inputs: dict[int, object] = {}
         """What each state machine's last projection was computed from."""
         self._digests: dict[int, bytes] = {}
+        """The digest of each state machine's last projection."""
         self._blocks: dict[int, dict[bytes, int]] = {}
         """The offset of each block in each state machine's last projection, by its digest."""
         self._urgent: dict[int, bool] = {}
+        """For each state machine, whether this client needs its changes without delay."""
 
     def is_urgent(self, state_machines: CompositeStateMachine, position: Index) -> bool:
         """Return whether a change after `position` must not wait for the client's next batch."""
@@ -78,17 +80,23 @@ class ClientProjections:
         deltas: dict[int, bytes] = {}
         for state_machine in self._state_machines:
             number = state_machine.number
+
+            # Computing a projection is expensive, so skip it if nothing that it depends on has
+            # changed since the last call.
             version = (state_machines.changed_at.get(number), state_machine.projection_version)
             inputs = (version, access.policy, access.mode, client)
             if self._inputs.get(number) == inputs:
                 continue
             self._inputs[number] = inputs
             self._urgent[number] = state_machine.is_urgent_for(client.client)
+
             with on_behalf_of(client):
                 projection = encode(state_machine.projection(access))
             digest = sha256(projection).digest()
             if digest == self._digests.get(number):
                 continue  # Nothing has changed in the part that this client may read.
+
+            # Send only the blocks that the client lacks, and remember what it will then have.
             delta, blocks = projection_delta(projection, self._blocks.get(number, {}))
             self._blocks[number] = blocks
             self._digests[number] = digest

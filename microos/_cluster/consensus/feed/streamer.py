@@ -73,7 +73,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.raft.composite import CompositeStateMachine
+from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.entry import (
     EntryKind,
     InitialCluster,
@@ -158,13 +158,16 @@ class StateStreamer:
         self._log = log
         self._finder = finder
         self._members_only = parts.state_machines.members_only
+
         self._streams = CancelScopes()
+        """One cancel scope for each open stream, tagged with the machine that it leads to."""
         self._progress: dict[NodeId, _StreamProgress] = {}
         """The progress of each follower's newest stream."""
         self._scan = _LogScan()
         self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
         """A weak reference to the latest snapshot, which lives while a stream is sending it."""
 
+        # The endpoints for trusted followers.
         calls = parts.transport.calls
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve_inline(COMMIT, self._commit)
@@ -172,6 +175,9 @@ class StateStreamer:
         calls.serve(VACANCY, self._vacancy)
         calls.serve(BARRIER, self._barrier, while_draining=True)
         calls.serve(FRESHNESS, self._serve_freshness, while_draining=True)
+
+        # The endpoints for untrusted clients. Commands pass through the gateway, which identifies
+        # their caller so that they can be authorized.
         self._gateway.serve(COMMIT, self._commit_untrusted)
         # The feed authenticates its client for every message, and the others return no data.
         calls.serve_untrusted(FEED, self._feed)
@@ -206,22 +212,29 @@ class StateStreamer:
         responder: DeferredResponder,
         outcome: BatchOutcome,
     ) -> None:
-        """Send the outcome of a follower's commands, with the entries after `applied` if any."""
+        """Send the outcome of a follower's commands, and piggyback its next entries if possible.
+
+        Args:
+            applied: The follower's applied index, or 0 if it doesn't want piggybacked entries.
+        """
         if isinstance(outcome, MicroosError):
             responder.fail(outcome)
             return
-        index = self._last_client_entry(group)
+
+        # The commands' effects are visible to the follower once it has applied this index.
+        awaited_index = self._last_client_entry(group)
         entries: tuple[RaftEntry, ...] = ()
-        stream = self._progress.get(follower) if applied else None
-        if stream is not None and applied < index:
+        stream = self._progress.get(follower) if applied > 0 else None
+        if stream is not None and applied < awaited_index:
             is_in_memory = applied + 1 >= group.consensus.raft.log.first_index
-            # Don't repeat entries that the stream is already delivering.
-            if is_in_memory and stream.position <= applied:
+            is_on_its_way = stream.position > applied  # Don't repeat what the stream has sent.
+            if is_in_memory and not is_on_its_way:
                 entries = self._entries_after(group, applied)
                 stream.piggybacked = entries[-1].index
-        if not entries or entries[-1].index < index:
+
+        if not entries or entries[-1].index < awaited_index:
             self._flush(group, follower)  # The follower has to wait for the stream.
-        responder(encode(CommitResponse(index, outcome, entries)))
+        responder(encode(CommitResponse(awaited_index, outcome, entries)))
 
     async def _commit_untrusted(self, call: IncomingCall) -> bytes:
         """Authorize an untrusted client's command, and commit it."""
@@ -230,6 +243,10 @@ class StateStreamer:
             raise RejectedError("an untrusted client must send each command in its own request")
         command = decode_command(data)
         session = SessionId(command.session)
+
+        # `on_behalf_of(None)` marks the steps that this member takes with its own authority,
+        # whereas the rest of this handler acts as the client. A command that opens a session has
+        # none yet, so `session` is 0.
         with on_behalf_of(None):
             group = await self._log.wait_member(call.deadline)
             if session and session not in group.state_machines.sessions():
@@ -237,11 +254,15 @@ class StateStreamer:
         if session and session not in group.state_machines.sessions():
             # A command is never proposed in an unknown session, because another node could open a
             # session with that ID before the command is applied.
-            expired = group.state_machines.cached_result(session, command.sequence)
-            return encode(CommitResponse(self._flush(group, call.caller), [expired or b""]))
+            # For such a session, the cached result is the rejection that says it has expired.
+            rejection = group.state_machines.cached_result(session, command.sequence)
+            return encode(CommitResponse(self._flush(group, call.caller), [rejection or b""]))
+
+        # The guard vets commands for the system state machine, and all others vet their own.
         group.guard.check_untrusted(command, call.caller)
-        if command.state_machine:
+        if command.state_machine != SYSTEM:
             self._authorize(command)
+
         with on_behalf_of(None):
             result = await group.submit_for_another(data, call)
         return encode(CommitResponse(self._flush(group, call.caller), [result]))
@@ -291,27 +312,34 @@ class StateStreamer:
         """Serve one follower's stream: decide where it starts, and then keep it going."""
         if call.streams is None:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
-        follow = decode_feed_request(call.body)
+        request = decode_feed_request(call.body)
         projections = None
         if is_untrusted(call.caller):
-            if follow.needs_all:
+            if request.needs_all:
                 raise UnauthorizedError("only members may receive a full snapshot")
             projections = ClientProjections(self._registry, self._access)
+
         group = await self._log.wait_member(self._clock.now() + self._failover_timeout)
-        if follow.needs_all:
+        if request.needs_all:
             # The joining node's Raft log must include any entries that it previously acknowledged.
             await group.barrier(self._clock.now() + self._failover_timeout)
-        notice = await self._check_history(group, follow)
-        is_in_history = notice is None and tenure_at(group.state_machines.tenures, follow.index)
-        # A stream at position 0 starts with a snapshot.
-        position = follow.index if is_in_history and not follow.needs_snapshot else Index(0)
+
+        # Resume at the follower's position only if it is known to be in this member's history,
+        # which can't be verified if it predates all known tenures.
+        notice = await self._check_history(group, request)
+        is_in_history = notice is None and tenure_at(group.state_machines.tenures, request.index)
+        if is_in_history and not request.needs_snapshot:
+            position = request.index
+        else:
+            position = Index(0)  # A stream at position 0 starts with a snapshot.
+
         results = call.streams.results
         with self._open_stream(registered_id(call.caller)):
             if notice is not None:
                 await results.send(encode(notice))
-            elif follow.needs_all:
+            elif request.needs_all:
                 await self._send_full_snapshot(group, results)
-                return b""
+                return b""  # The leader replicates the rest of the log to a joining node.
             await self._keep_streaming(group, call, results, position, projections)
         return b""
 
@@ -334,19 +362,23 @@ class StateStreamer:
         Args:
             projections: What has been sent to an untrusted client, or None for any other follower.
         """
-        stream = self._progress[call.caller] = _StreamProgress(position)
+        stream = _StreamProgress(position)
+        self._progress[call.caller] = stream
         readers = group.consensus.storage.snapshots.readers
         if projections is None:
             # Keep compaction from discarding the entries that this stream has yet to send.
             readers[results] = lambda: Index(max(stream.position, stream.snapshot) + 1)
+
         try:
             while True:
                 leader = await self._wait_leader(group)
                 if projections is None:
                     messages = self._next(group, stream.position, leader)
                 else:
+                    # Authenticate for each batch, because the client's token may have changed.
                     client = await self._gateway.authenticate(call)
                     messages = self._next_projections(group, projections, client, leader)
+
                 # A batch can span several messages, none of which must wait for the next batch.
                 stream.wanted = group.state_machines.applied
                 for message, position_after in messages:
@@ -354,6 +386,9 @@ class StateStreamer:
                         stream.snapshot = message.index
                     await results.send(encode(message))
                     stream.position = position_after
+
+                # Pause so that entries accumulate into a batch, and then wait until there is
+                # something to send.
                 if projections is None:
                     await self._wait_batch(group, stream, leader)
                 else:
@@ -373,8 +408,11 @@ class StateStreamer:
         Raises:
             UnavailableError: If this member can't tell, because it may be the one that is behind.
         """
-        if not follow.cluster or self._includes(group.state_machines, follow):
+        if not follow.cluster:
+            return None  # The follower has no state yet.
+        if self._includes(group.state_machines, follow):
             return None
+
         # The follower only applies committed entries. After a read barrier, this member has all of
         # those too, unless the cluster has lost them.
         await group.barrier(self._clock.now() + self._failover_timeout)
@@ -382,9 +420,13 @@ class StateStreamer:
         cluster = self._local.cluster_id
         if self._includes(state_machines, follow):
             return None
+
         if follow.cluster != cluster:
-            return FeedHistoryReplaced(cluster, state_machines.epoch, Index(1))
-        # The voters of an epoch that has just ended still form a majority for a moment.
+            # Two clusters have no entries in common.
+            return FeedHistoryReplaced(cluster, state_machines.epoch, forked_at=Index(1))
+
+        # The voters of an epoch that has just ended still form a majority for a moment, so the
+        # barrier doesn't rule out that the follower is the one with the newer history.
         ours = InitialCluster(cluster, state_machines.epoch)
         if follow.epoch > state_machines.epoch and self._finder.in_later_epoch(ours):
             raise UnavailableError("this member has yet to join the client's cluster epoch")

@@ -43,6 +43,7 @@ class AutopilotDriver:
     def __post_init__(self) -> None:
         self._notified = trio.Event()
         self._healthy_since: float | None = None
+        """Since when a majority of the voters has been responding, or None if it isn't."""
 
     def notify(self) -> None:
         """Run the autopilot now, because the leader or a member has changed."""
@@ -87,12 +88,18 @@ class AutopilotDriver:
         configuration = raft.configuration
         leadership = raft.leadership
         assert leadership is not None
+
+        # Followers that this node has never heard from are left out.
         progress: dict[NodeId, ReplicationStatus] = {}
         for node_id, follower in leadership.replication.progress.items():
             last_contact = self.consensus.inbox.last_contact(node_id)
             if last_contact is not None:
                 is_active = now - last_contact < self.settings.election_timeout_max
-                progress[node_id] = ReplicationStatus(follower.match, is_active, last_contact)
+                progress[node_id] = ReplicationStatus(
+                    match=follower.match, recent_active=is_active, last_contact=last_contact
+                )
+
+        # Losing the majority, however briefly, restarts the healthy period.
         active = {node_id for node_id, status in progress.items() if status.recent_active}
         responsive_voters = {self.node_id, *active}.intersection(configuration.voters)
         has_majority = 2 * len(responsive_voters) > len(configuration.voters)
@@ -100,6 +107,9 @@ class AutopilotDriver:
             self._healthy_since = None
         elif self._healthy_since is None:
             self._healthy_since = now
+
+        is_transferring = leadership.transferee is not None
+        is_reconfiguring = raft.applied < leadership.pending_change
         return AutopilotInput(
             now=now,
             me=self.node_id,
@@ -108,7 +118,7 @@ class AutopilotDriver:
             progress=progress,
             commit=raft.commit,
             own_term_committed=raft.own_term_committed,
-            pending=leadership.transferee is not None or raft.applied < leadership.pending_change,
+            pending=is_transferring or is_reconfiguring,
             healthy_since=now if self._healthy_since is None else self._healthy_since,
             dead_after=self.settings.dead_after,
             desired=self.settings.voters,

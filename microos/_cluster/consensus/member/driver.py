@@ -112,7 +112,8 @@ class RaftDriver:
         explain_unavailability: Callable[[NodeId | None, Configuration], str],
     ) -> None:
         self._runtime = runtime
-        self._clock = clock = runtime.clock
+        clock = runtime.clock
+        self._clock = clock
         self.raft = raft
         self.storage = storage
         self.inbox = RaftInbox(clock, raft, state_machines, storage, guard, self._schedule_turn)
@@ -131,6 +132,7 @@ class RaftDriver:
         self._on_event = on_event
         self._on_diagnostic = on_diagnostic
 
+        # Outgoing messages.
         self._last_message: Message | None = None
         self._last_frame = b""
         """The encoding of `_last_message`."""
@@ -141,11 +143,15 @@ class RaftDriver:
         self._delayed_until = inf
         self._has_woken_callers = False
         """Whether local callers have just received results and may submit follow-up commands."""
+
         self._arrived: dict[SnapshotMark, tuple[bytes, ...]] = {}
         """Received snapshots to pass to the core in the next turn. It accepts at most one."""
+
+        # Scheduling: who runs the next turn, and who is waiting for one.
         self._alarm = Alarm(clock, lambda: self.deadline, self._wake)
         self._is_turn_due = True
         self._is_writing = False
+        """Whether one of the two workers is in `write_queued`."""
         self._is_awake = False
         """Whether the current task will run the next turn, making a wakeup unnecessary."""
         self._is_readers_turn = False
@@ -156,9 +162,10 @@ class RaftDriver:
         self._crash: Exception | None = None
         """An exception from a turn that ran in a link's task, which `run` must raise."""
         self._conditions: dict[Waiter[None], Callable[[], bool]] = {}
+        """The condition that each task in `wait_until` is waiting for."""
         self.last_public = state_machines.applied
         """The last applied index that a node other than its submitter may be waiting for."""
-        self._nursery: trio.Nursery
+        self._nursery: trio.Nursery  # Set by `run`.
 
     # Input.
 
@@ -299,18 +306,21 @@ class RaftDriver:
         while not self.storage.is_stopped:
             if self._crash is not None:
                 raise self._crash
+
+            # Each iteration does the most urgent job that there is.
             if self._is_turn_due:
                 self._take_turn()
                 if self._is_turn_due:  # A large backlog is applied over several iterations.
                     await trio.lowlevel.checkpoint()
             elif self._announcements and not self._has_woken_callers:
+                # No local caller is about to submit entries that could carry the commit index.
                 self.announce()
             elif self.storage.unwritten and not self._is_writing:
                 self._is_writing = True
                 try:
                     await self.write_queued()
                 except StorageError as error:
-                    self._end(error)
+                    self._end(error)  # The storage itself retries whatever can be retried.
                 self._is_writing = False
             elif self._announcements:
                 # The callers that were just woken may submit entries that carry the commit index,
@@ -320,7 +330,8 @@ class RaftDriver:
                     await trio.lowlevel.checkpoint()
             else:
                 await self._idle_workers.park()
-        self._nursery.cancel_scope.cancel()
+
+        self._nursery.cancel_scope.cancel()  # This ends the other worker, and `run`.
 
     def _schedule_turn(self) -> None:
         """Schedule a call to `turn`."""
@@ -385,26 +396,33 @@ class RaftDriver:
         """Carry out a turn's effects, holding back messages that only announce the commit index."""
         if effects.persist is not None:
             self._persist(effects.persist)
+
+        # An announcement is an append without entries, which only carries a new commit index. It
+        # is held back because the next batch of entries would make it unnecessary.
         announcements = {}
         for node_id, message in effects.messages:
             if isinstance(message, AppendRequest):
-                self._delayed.pop(node_id, None)  # This message supersedes it.
+                self._delayed.pop(node_id, None)  # Any append supersedes an older announcement.
                 # Backtracking appends carry no commit index and must not be deferred, because the
                 # leader is waiting for the response.
-                only_announces = message.commit and not message.entries
+                only_announces = message.commit > 0 and not message.entries
                 if effects.committed and only_announces:
                     announcements[node_id] = message
                     continue
                 self._announcements.pop(node_id, None)
             self._dispatch(node_id, message)
+
         if effects.committed:
             # Only applying the entries reveals whether other nodes may be waiting for them.
             is_private = self._apply(effects.committed)
             for node_id, message in announcements.items():
                 self._defer(node_id, message, is_private)
+
         self.requests.complete_reads(effects)
         for diagnostic in effects.diagnostics:
             if isinstance(diagnostic, LeaderChanged | BecameLeader):
+                # The old leader may have dropped our requests, and `wait_until` conditions may
+                # depend on who leads.
                 self.requests.retry_now()
                 self._report_progress()
             self._on_diagnostic(diagnostic)
@@ -453,22 +471,29 @@ class RaftDriver:
         self.inbox.post(SnapshotSent(node_id, ok))
 
     def _apply(self, entries: Sequence[RaftEntry]) -> bool:
-        """Apply committed entries, and return whether only their submitters are waiting."""
+        """Apply committed entries, and return whether they were all private.
+
+        An entry is private if no node but its submitter can be waiting for it.
+        """
         is_private = True
         for entry in entries:
-            done = self._state_machines.apply(entry)
-            is_private = is_private and done.is_private
+            outcome = self._state_machines.apply(entry)
+            is_private = is_private and outcome.is_private
             self.storage.snapshots.bytes_since_mark += entry_size(entry)
-            if done.result is not None:
-                self.requests.record_result((done.session, done.sequence), done.result)
-            for state_machine, event in done.events:
+            # Results are only collected here, and are reported together below.
+            if outcome.result is not None:
+                self.requests.record_result((outcome.session, outcome.sequence), outcome.result)
+            for state_machine, event in outcome.events:
                 self._on_event(state_machine, event)
+
             if self._state_machines.cluster_version > CLUSTER_VERSION:
                 # This release could misread the following entries, so the member stops here.
                 self._check_cluster_version()
                 return False
+
         self.inbox.deliver(EntriesApplied(entries[-1].index))
-        # Respond before the streams are checked, so that they skip the entries in the responses.
+        # Respond before `_report_progress` wakes the state streams, so that they skip the entries
+        # that were piggybacked on the responses.
         self._has_woken_callers = self.requests.complete_commands()
         self._report_progress(is_private)
         self.storage.snapshot_if_due()

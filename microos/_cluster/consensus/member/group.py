@@ -76,10 +76,13 @@ class MemberGroup:
         self._settings = settings
         self._node = local.node_id
         self.state_machines = state_machines
+
         self._failover_timeout = parts.transport.links.timeouts.failover
         self.freshness = Freshness(runtime.clock, CONFIRMATION_AGE, self._failover_timeout)
         self._leader_changed = trio.Event()
-        # The driver sends snapshots through this object, so it can only be created afterwards.
+
+        # The driver and the snapshot transfers need each other. The transfers come first, and their
+        # callbacks look the driver up when they are called.
         self.snapshots = SnapshotTransfers(
             clock=runtime.clock,
             random=runtime.random("snapshots"),
@@ -89,12 +92,18 @@ class MemberGroup:
             is_leader=lambda node: node == self.leader,
         )
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
+        """Bounds the number of concurrent read barriers."""
+
+        # Only with join tokens do members have individual credentials, and only then is a proposal
+        # in another member's session denied.
         on_foreign = self._foreign_command if local.credentials is not None else None
         self.guard = CommandGuard(
             runtime, state_machines, on_foreign, parts.members.adverts.lacks_log
         )
         self.consensus: RaftDriver = self._create_consensus(log)
         self._requests = self.consensus.requests
+
+        # A former observer keeps its sessions, and so its locks, but they must now use this group.
         self.sessions = sessions or SessionManager(parts, self._requests, state_machines)
         self.sessions.move(self._requests, state_machines)
         self._autopilot = AutopilotDriver(
@@ -107,26 +116,29 @@ class MemberGroup:
         )
 
     def _create_consensus(self, log: OpenLog) -> RaftDriver:
+        """Restore the Raft core from `log`, and return a driver that runs it."""
         parts = self._parts
-        runtime = self._parts.local.runtime
+        runtime = parts.local.runtime
         settings = self._settings
         raft = _restore_core(parts.local, log, self.state_machines)
+
         storage = RaftStorage(
-            runtime,
-            settings,
-            raft,
-            log.wal,
-            self.state_machines,
+            runtime=runtime,
+            settings=settings,
+            raft=raft,
+            wal=log.wal,
+            state_machines=self.state_machines,
             on_status=self._storage_changed,
             save_files=parts.state_machines.save_files,
         )
+
         return RaftDriver(
-            runtime,
-            settings,
-            raft,
-            self.state_machines,
-            storage,
-            self.guard,
+            runtime=runtime,
+            settings=settings,
+            raft=raft,
+            state_machines=self.state_machines,
+            storage=storage,
+            guard=self.guard,
             send=parts.transport.send_raft,
             send_snapshot=self.snapshots.send,
             on_event=parts.state_machines.dispatch,

@@ -31,8 +31,10 @@ def explain_unavailability(
         group: The autopilot's view of the members.
         former: The member list that this node saved before it restarted.
     """
+    # After a restart, only the saved member list knows the voters that are still down.
     directory: _Directory = {member.node_id: member for member in former}
     directory |= {member.node_id: member for member in members if member.name}
+
     if leader:
         name = directory[leader].name if leader in directory else leader
         return f"leader {name} has not responded"
@@ -41,6 +43,8 @@ def explain_unavailability(
             "this node has not been added to the Raft group yet; if this persists, run `microos "
             "status` on the other nodes to find the cause"
         )
+
+    # A voter only helps if it is running and can write. A suspected one may well be running.
     voters = all_voters(configuration)
     alive = [node_id for node_id, health in group.items() if health.state in ("alive", "suspect")]
     writable = [node_id for node_id in alive if group[node_id].writable]
@@ -48,6 +52,8 @@ def explain_unavailability(
         return f"waiting for a majority of the {len(voters)} voters to respond"
 
     missing = [node_id for node_id in voters if node_id not in writable]
+    # Voters that have lost their data never return. If the rest can't form a quorum even when all
+    # of them are running, waiting is pointless.
     replaced = _restarted_without_data(missing, alive, members, directory)
     if failure_tolerance(configuration, set(voters) - set(replaced)) < 0:
         return (

@@ -78,6 +78,7 @@ class PendingCommands:
         self.has_local_caller = has_local_caller
         self.is_sent = False
         self.is_overloaded = False
+        """Whether the last proposal was dropped because of a backlog of uncommitted entries."""
         self.retry_at = -inf
 
 
@@ -110,6 +111,7 @@ class RaftRequests:
     def __post_init__(self) -> None:
         self._context = 0
         self._admitted: dict[PendingCommands, None] = {}
+        """The commands that are being proposed, up to `LOG_REQUESTS_MAX` of them."""
         self._queued: dict[PendingCommands, None] = {}
         """The commands that are waiting for room among the admitted ones, oldest first."""
         self._by_key: dict[CommandKey, PendingCommands] = {}
@@ -253,10 +255,14 @@ class RaftRequests:
         """Propose all new commands and all commands due for a retry in a single batch."""
         if not (self._admitted or self._queued):
             return
+
+        # Fail the expired commands first, which makes room for queued ones.
         for pending in (*self._admitted, *self._queued):  # A copy, because `_fail` removes them.
             if pending.deadline <= now:
                 self._fail(pending)
         self._admit()
+
+        # A new command is due immediately, because its `retry_at` starts at -inf.
         due = [pending for pending in self._admitted if pending.retry_at <= now]
         if not due:
             return
@@ -264,12 +270,16 @@ class RaftRequests:
         for pending in due:
             commands += pending.unapplied.values()
         outcome = self._raft.propose(commands, now)
+
         if isinstance(outcome, ProposalDropped):
             # Nothing has left this node, so it is cheap to try again soon.
             for pending in due:
                 pending.retry_at = now + self._raft.election_timeout / 8
+                # `uncommitted` means that the leader's backlog of entries is at its limit.
                 pending.is_overloaded = outcome.reason == "uncommitted"
             return
+
+        # Raft may still lose the commands silently, so repeat them unless they are applied soon.
         retry_at = now + self._raft.election_timeout
         for pending in due:
             pending.retry_at = retry_at
@@ -307,14 +317,16 @@ class RaftRequests:
             return UncertainError(
                 f"timed out waiting for a response after the command was sent: {self.reason()}"
             )
+
+        # The commands were never sent, so all that remains is to say what held them up.
         if pending.is_overloaded:
             return OverloadedError(
                 "the command was not sent: it timed out while the backlog of uncommitted Raft "
                 f"entries exceeded {self._settings.uncommitted_bytes_max} bytes; reduce write "
                 "concurrency or increase the timeout"
             )
-        is_full = len(self._by_key) + len(pending.keys) > limits.LOG_REQUESTS_MAX
-        if is_full and pending in self._queued:
+        has_no_room = len(self._by_key) + len(pending.keys) > limits.LOG_REQUESTS_MAX
+        if has_no_room and pending in self._queued:
             return OverloadedError(
                 "the operation was not started: its deadline expired in this node's "
                 "consensus.commands queue; reduce concurrency or increase the timeout",

@@ -84,8 +84,11 @@ class MemberRole(RaftRole):
         self._finder = finder
         self._epochs = epochs
         self._readiness = readiness
+
+        # Clients and observers follow this node until it begins to shut down.
         self._streamer = StateStreamer(parts, log, finder)
         shutdown.on_stop(lambda deadline: self._streamer.end())
+
         self._calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
         self._calls.serve(HAS_VACANCY, self._has_vacancy, while_draining=True)
 
@@ -118,11 +121,12 @@ class MemberRole(RaftRole):
         """
         epochs = self._epochs
         group = self._enter_group(log, state_machines)
-        left_at: FeedRequest | None = None
+        # This node's position in the log, once it has found that it must become an observer.
+        observe_from: FeedRequest | None = None
 
         async def leave_after(wait: Callable[[MemberGroup], Awaitable[FeedRequest]]) -> None:
-            nonlocal left_at
-            left_at = await wait(group)
+            nonlocal observe_from
+            observe_from = await wait(group)
             nursery.cancel_scope.cancel()
 
         # The block ends with the epoch, when this node must become an observer, or when the storage
@@ -136,13 +140,15 @@ class MemberRole(RaftRole):
             nursery.start_soon(epochs.follow, group)
             await group.run()
             nursery.cancel_scope.cancel()
+
+        # Find out which of the three it was. A new epoch takes precedence.
         open_next = epochs.open_next
         if open_next is not None:
             await self._end_epoch(group)
             return await self._open(open_next)
-        if left_at is not None:
-            return await self._observe(group, left_at)
-        return None
+        if observe_from is not None:
+            return await self._observe(group, observe_from)
+        return None  # The storage has failed.
 
     async def _end_epoch(self, group: MemberGroup) -> None:
         # Wake blocked tasks, so that they wait for the next epoch instead.
@@ -156,18 +162,25 @@ class MemberRole(RaftRole):
         await group.consensus.end()
 
     def _enter_group(self, log: OpenLog, state_machines: CompositeStateMachine) -> MemberGroup:
+        """Make this node a member that runs on `log`, and tell the cluster and the features."""
         identity = self._local.files.identity
-        earlier = self._log.group
-        if earlier is None:
+        # There is a previous group if this node has been an observer, but not at the start or after
+        # a change of epoch.
+        previous = self._log.group
+        if previous is None:
             self._telemetry.emit("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
         self._members.gossip.update(announce_cluster(identity.cluster, identity.epoch))
         self._members.adverts.set_has_log(True)
-        sessions = earlier.sessions if earlier is not None else None
+
+        # An observer's sessions carry over. Its group ends only after the switch, so that the tasks
+        # that it wakes find the new one.
+        sessions = previous.sessions if previous is not None else None
         group = self._use(
             MemberGroup(self._parts, log, state_machines, self._log.caught_up, sessions)
         )
-        if isinstance(earlier, ClientGroup):
-            earlier.end()
+        if isinstance(previous, ClientGroup):
+            previous.end()
+
         # Replaying the log emitted no events, so the features must reread their state.
         for state_machine in self._parts.state_machines.all:
             self._parts.state_machines.dispatch(
@@ -202,8 +215,10 @@ class MemberRole(RaftRole):
         Returns:
             A position that the leader's history doesn't include.
         """
-        # Ask about a position from before that leader's time. If terms and indexes happen to match,
-        # Raft appends its entries to the abandoned ones, and later positions look right.
+        # `verified` is the latest position that no leader has disputed. We ask about that one, from
+        # before the new leader's time, rather than about the current one: if terms and indexes
+        # happen to match, Raft appends the leader's entries to the abandoned ones, and later
+        # positions look right.
         verified = position_of(self._local.cluster_id, group.state_machines)
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
@@ -211,7 +226,10 @@ class MemberRole(RaftRole):
             leader = next((each for each in members if each.node_id == group.leader), None)
             if leader is None:
                 continue
+
+            # Read the position before asking, because entries may be applied during the call.
             current = position_of(self._local.cluster_id, group.state_machines)
+            # A tenure's boot ID identifies the process that was the leader at that position.
             is_new_leader = verified.tenure is not None and verified.tenure.boot != leader.boot
             if is_new_leader and not group.leads():
                 deadline = self._clock.now() + VACANCY_TIMEOUT
@@ -243,13 +261,21 @@ class MemberRole(RaftRole):
     # Running without a log replica.
 
     async def _observe(self, former: MemberGroup, position: FeedRequest) -> Replayed | None:
-        """Run as an observer until added to the Raft group, then return as `_hold_log` does."""
+        """Run as an observer until added to the Raft group, then return as `_hold_log` does.
+
+        Args:
+            former: The group that this node is leaving.
+            position: A position in this node's log, by which its first stream checks its history.
+        """
         readiness = self._readiness
         registry = self._parts.state_machines
         log: OpenLog | None = None
 
         async def begin_log(last: FeedSnapshotChunk, state: list[bytes]) -> bool:
-            """Try to create the log, and return whether this node's time as an observer is over."""
+            """Try to create the log, and return whether this node's time as an observer is over.
+
+            The observer's group calls this with a full snapshot once this node has been added.
+            """
             nonlocal log
             mark = last.mark
             cluster = InitialCluster(last.cluster, last.epoch)
@@ -262,19 +288,25 @@ class MemberRole(RaftRole):
                     return True  # `log` stays None, which stops the node.
                 if not readiness.disk_problem:
                     readiness.report_disk(DiskFull(str(error)))
-                return False
+                return False  # Keep observing until the disk has room.
             if readiness.disk_problem:
                 readiness.report_disk(DiskWritable())
             return True
 
+        # Become an observer. The old group ends only after the switch, so that the requests that it
+        # fails can be retried through the new one.
         self._members.adverts.set_has_log(False)
         await self._streamer.end()
         group = self._use(ClientGroup(self._parts, sessions=former.sessions, begin_log=begin_log))
         group.continue_from(position)
         await former.consensus.end()
+
+        # An observer isn't sent the members-only state, so its copy would only go stale.
         for state_machine in registry.all:
             if state_machine.number in registry.members_only:
                 state_machine.restore(b"")  # Reset the state machine to release its memory.
                 registry.dispatch(state_machine.number, StateMachineRestored(Index(0)))
+
+        # This returns once `begin_log` has returned True.
         await self._follow(group)
         return None if log is None else await self.replay(log)

@@ -106,7 +106,8 @@ class SessionManager:
     def __init__(
         self, parts: GroupParts, consensus: LogAccess, state_machines: CompositeStateMachine
     ) -> None:
-        self._runtime = runtime = parts.local.runtime
+        runtime = parts.local.runtime
+        self._runtime = runtime
         self._clock = runtime.clock
         self._settings = parts.local.settings.raft
         self._node = parts.local.node_id
@@ -116,10 +117,14 @@ class SessionManager:
         self._calls = parts.transport.calls
         self._members = parts.members
         self._registry = parts.state_machines
+
         self._own: dict[tuple[float, bool], NodeSession] = {}
         """This node's sessions, keyed by their TTL and by whether they are detached."""
         self._opening = trio.Lock()
+        """Held while a session is opened, so that concurrent tasks share it."""
+
         self._number = 0
+        """The number of the latest keep-alive."""
         self._sent: dict[int, tuple[float, NodeId]] = {}
         """The send time and recipient of each keep-alive, keyed by its number."""
         self._leader_is_silent = False
@@ -129,8 +134,11 @@ class SessionManager:
         self._forwarders = MemberChooser(
             self._clock, runtime.random("forwarders"), FORWARDER_BACKOFF
         )
+
         self._notified = trio.Event()
+        """Wakes `_keep_alive`, because there is a new leader or a new session."""
         self._opened = trio.Event()
+        """Wakes `_watch_own`, because there is a new session."""
         self._has_logged_hang = False
         self.sender = self._create_sender(self._calls, is_on_path=False)
         """Submits the commands of the node's thread."""
@@ -197,22 +205,39 @@ class SessionManager:
         return None if session is None or session.lost else session
 
     async def _open(self, ttl: float, is_detached: bool, deadline: float) -> NodeSession:
+        """Register a new session in the log, and return it."""
         if len(self._own) >= limits.SESSION_WINDOW:
             raise OverloadedError(
                 f"too many distinct lock TTLs are in use on this node ({len(self._own)}); use the "
                 "same TTL for multiple locks"
             )
+
         # Measure the lease from before the request, because the leader can't start its own timer
         # any earlier than that.
-        sent = self._clock.now()
+        sent_at = self._clock.now()
+
+        # This command belongs to no session yet, so a random number identifies its result.
         nonce = self._runtime.random("sessions").randrange(1 << 62)
-        ended = self._left_by_predecessor()
-        body = encode(OpenSession(ttl, self._node, self._boot, ended, is_detached))
-        result = await self.sender.submit(SYSTEM, body, None, deadline, nonce=nonce)
+        command = OpenSession(
+            ttl=ttl,
+            node_id=self._node,
+            boot=self._boot,
+            ended=self._left_by_predecessor(),
+            is_detached=is_detached,
+        )
+        result = await self.sender.submit(
+            SYSTEM, encode(command), session=None, deadline=deadline, nonce=nonce
+        )
+
         match decode_system_result(result):
-            case OpenSessionResult(session):
-                expiry = self._local_expiry(sent, ttl)
-                return NodeSession(session, ttl, expiry, self._clock.now, self._registry.history)
+            case OpenSessionResult(session_id):
+                return NodeSession(
+                    id=session_id,
+                    ttl=ttl,
+                    deadline=self._local_expiry(sent_at, ttl),
+                    now=self._clock.now,
+                    history=self._registry.history,
+                )
             case CommandRejected() as rejection:
                 raise rejection.to_error()
             case other:
@@ -334,16 +359,23 @@ class SessionManager:
         return now + self._timeouts.renewal_backoff(now - due, session.deadline - now)
 
     async def _renewable(self, deadline: float) -> list[NodeSession]:
-        """Return the sessions to renew, omitting those with leases if the event loop is hung."""
+        """Return the sessions to renew, omitting those with leases if the event loop is hung.
+
+        Args:
+            deadline: The application's event loop counts as hung unless it responds by then.
+        """
         with self._clock.timeout_at(deadline) as scope:
             await self._runtime.loop.ping()
-        own = [session for session in self._own.values() if not session.lost]
-        if not scope.cancelled_caught:
+        live = [session for session in self._own.values() if not session.lost]
+        is_loop_responsive = not scope.cancelled_caught
+        if is_loop_responsive:
             self._has_logged_hang = False
-            return own
+            return live
+
+        # Warn once per hang, and only when it has gone on long enough to endanger a lease.
         now = self._clock.now()
         is_lease_at_risk = any(
-            session.has_leases and session.deadline - now < session.ttl / 2 for session in own
+            session.has_leases and session.deadline - now < session.ttl / 2 for session in live
         )
         if is_lease_at_risk and not self._has_logged_hang:
             self._has_logged_hang = True
@@ -357,7 +389,9 @@ class SessionManager:
                     "synchronous (`def`) handler"
                 ),
             )
-        return [session for session in own if not session.has_leases]
+
+        # The leases are left to expire, so that a hung process can't hold its locks forever.
+        return [session for session in live if not session.has_leases]
 
     def _forget_unused(self) -> None:
         """Stop renewing sessions that have ended or are no longer used by any lock.

@@ -190,14 +190,17 @@ class SessionExpiry:
         sessions = self._state_machines.sessions()
         for session_id, deadline in self._deadlines.items():
             if session_id in self._unsettled:
-                continue
+                continue  # Nothing more can be done until its pending change has been applied.
             wake_at = min(wake_at, deadline)
             info = sessions.get(session_id)
             if info is not None and info.checkpoint is None:
+                # A checkpoint is due once half of the TTL has passed without a renewal.
                 wake_at = min(wake_at, deadline - info.ttl / 2)
+
         self._deadlines_moved = trio.Event()
         with self._clock.timeout_at(wake_at):
             await self._deadlines_moved.wait()
+
         overslept = self._clock.now() - wake_at
         if overslept > self._settings.heartbeat_interval:
             # The process was suspended, so extend the deadlines: unread keep-alives may still be in
@@ -253,7 +256,9 @@ class SessionExpiry:
         # A deposed leader must not respond, because its successor may be expiring the sessions.
         if not await self._confirm(term):
             return
-        owner = message.origin or sender
+
+        owner = message.origin or sender  # `origin` is only set if `sender` has forwarded it.
+        # A session that ends up in neither list stays unconfirmed, so its owner tries again.
         sessions = self._state_machines.sessions()
         renewed: list[SessionId] = []
         gone: list[SessionId] = []
@@ -266,13 +271,19 @@ class SessionExpiry:
                 continue  # Only the node that opened a session can renew it.
             if session_id in self._unsettled:
                 continue  # An expiry or a checkpoint has been proposed, and may still commit.
+
+            # Keep-alives can be confirmed out of order, so a deadline must never move backward.
             deadline = self._deadlines.get(session_id, -inf)
             self._deadlines[session_id] = max(deadline, arrival + info.ttl)
             if info.checkpoint is None:
                 renewed.append(session_id)
+                continue
+
             # The next leader would expire the session at its checkpoint, so it can't be renewed
             # until the checkpoint's removal has been committed.
-            elif self._propose(CheckpointSession(session_id, None)):
+            remove_checkpoint = CheckpointSession(session_id, None)
+            if self._propose(remove_checkpoint):
                 self._unsettled[session_id] = None
+
         response = KeepAliveResponse(message.number, tuple(renewed), tuple(gone), message.origin)
         self._respond(response, sender)

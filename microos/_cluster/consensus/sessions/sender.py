@@ -91,6 +91,7 @@ class CommandSender:
     Args:
         current_log: Returns the group in this node's current role. Thread-safe.
         post_to_leader: Like `LogAccess.post`, for a command that bypasses this node's disk.
+        is_on_path: Whether this is the sender of a data path, rather than of the node's thread.
     """
 
     def __init__(
@@ -108,10 +109,15 @@ class CommandSender:
         self._current_log = current_log
         self._post_to_leader = post_to_leader
         self._is_on_path = is_on_path
+        # Only an untrusted client attaches tokens to its requests.
         self._is_untrusted = calls.request_token is not None
+
         self._queues: dict[NodeSession | None, _SessionQueue] = {}
+        """The unfinished commands by session. Those that open a session are under None."""
         self._sent: dict[CommandBatch, _SentBatch] = {}
+        """The batches in flight."""
         self._alarm = TimerAlarm(calls.scheduler, self._next_deadline, self._expire_waiting)
+        """Fails the commands whose deadline passes while they are still queued."""
         self._is_flush_scheduled = False
         self._is_closed = False
 
@@ -134,20 +140,24 @@ class CommandSender:
         """
         if self._is_closed:
             raise _not_sent_after_stop()
+
         waiter = self._scheduler.waiter()
         # A trusted node has authorized the command itself, so it doesn't send a token.
         caller = actor.get() if self._is_untrusted else None
+        # The nonce stands in for the sequence number, which a session assigns later.
         command = _Command(state_machine, body, deadline, at_leader, caller, waiter, nonce)
+
         queue = self._queues.get(session)
         if queue is None:
             queue = self._queues[session] = _SessionQueue(session)
         queue.waiting[command] = None
+
         if self._sent:
             # Others are in flight, so let the commands of this iteration form a batch.
             self._alarm.check_by(deadline)
             self._flush_soon()
         else:
-            self._flush(queue)
+            self._flush(queue)  # A lone command leaves immediately.
         return waiter.wait(partial(self._cancel, queue, command))
 
     def close(self) -> None:
@@ -177,8 +187,10 @@ class CommandSender:
         session = queue.session
         history = self._registry.history
         if session is not None and session.history != history:
-            # The new history may have given the session's ID to another session.
+            # The new history may have given the session's ID to another session. This empties the
+            # queue, so nothing is sent below.
             self._fail_waiting(queue, abandoned_error())
+
         while queue.waiting and queue.in_flight < IN_FLIGHT_MAX:
             commands = self._take_batch(queue)
             first = commands[0]
@@ -191,30 +203,38 @@ class CommandSender:
                 is_on_path=self._is_on_path,
                 done=self._ended,
             )
-            sent = self._sent[batch] = _SentBatch(batch, queue, commands, len(commands))
+
+            # Record the batch before posting it, because `_ended` may be called immediately.
+            sent = _SentBatch(batch, queue, commands, callers=len(commands))
+            self._sent[batch] = sent
             queue.in_flight += len(commands)
             for command in commands:
                 command.sent = sent
             self._post(sent)
 
     def _take_batch(self, queue: _SessionQueue) -> list[_Command]:
-        """Dequeue the first command, and those behind it that can share its fate."""
+        """Dequeue and return the first command, and those behind it that can join its batch."""
         waiting = iter(queue.waiting)
         first = next(waiting)
         commands = [first]
-        # An untrusted client's commands are authorized one by one, and so is opening a session.
+
+        # The leader's endpoint takes a single command. An untrusted client's commands are
+        # authorized one by one, and so is opening a session.
         travels_alone = first.at_leader or self._is_untrusted or queue.session is None
         if not travels_alone:
             # A batch has the deadline of its first command, so the others' must be close to it.
-            latest = first.deadline + DEADLINE_SLACK * (first.deadline - self._scheduler.now())
+            time_left = first.deadline - self._scheduler.now()
+            latest_deadline = first.deadline + DEADLINE_SLACK * time_left
             size = len(first.body)
+            # Stop at the first command that doesn't fit, so that none overtakes another.
             for command in waiting:
                 size += len(command.body)
                 if len(commands) == limits.COMMAND_BATCH_SIZE or size > limits.COMMAND_BATCH_BYTES:
                     break
-                if command.at_leader or not first.deadline <= command.deadline <= latest:
+                if command.at_leader or not first.deadline <= command.deadline <= latest_deadline:
                     break
                 commands.append(command)
+
         for command in commands:
             del queue.waiting[command]
         return commands
@@ -235,6 +255,8 @@ class CommandSender:
         sent = self._sent.get(batch)
         if sent is None:
             return  # The outcome crossed a cancellation on its way from the node's thread.
+
+        # A group fails its batches when this node switches between member and observer.
         has_role_changed = sent.log is not None and sent.log is not self._current_log()
         # A new history may have given the session's ID to another session.
         may_retry = has_role_changed and batch.history == self._registry.history
@@ -243,6 +265,7 @@ class CommandSender:
             sent.may_commit |= isinstance(outcome, UncertainError)
             self._post(sent)
             return
+
         # These errors promise that nothing happened, but the earlier attempt may still commit.
         if sent.may_commit and isinstance(outcome, UnavailableError | RejectedError):
             outcome = UncertainError(
